@@ -9,9 +9,9 @@ const PROTO_DIRECTORIES: [&str; 6] = ["csi", "etcd", "externaljwt", "kms", "kont
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut files = Vec::new();
-    for folder in PROTO_DIRECTORIES {
-        println!("cargo:rerun-if-changed={folder}");
-        collect(Path::new(folder), &mut files)?;
+    for directory in PROTO_DIRECTORIES {
+        println!("cargo:rerun-if-changed={directory}");
+        collect(Path::new(directory), &mut files)?;
     }
     files.sort();
     let descriptors = protox::compile(&files, ["."])?;
@@ -26,11 +26,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
-    if !folder.exists() {
+fn collect(directory: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
+    if !directory.exists() {
         return Ok(());
     }
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
         if path.is_dir() {
             collect(&path, files)?;

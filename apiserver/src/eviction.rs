@@ -60,9 +60,9 @@ pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> 
         return Err(Status::invalid("policy", "Eviction", name, &[error]));
     }
     // A dry run requested in `deleteOptions` must not decrement the budget or mark the pod either.
-    let asked = eviction["deleteOptions"]["dryRun"].as_array().is_some_and(|words| !words.is_empty());
+    let is_dry_run = eviction["deleteOptions"]["dryRun"].as_array().is_some_and(|words| !words.is_empty());
     let mut request = Request::of(call, pods, Operation::Create, name)?;
-    request.dry_run |= asked;
+    request.dry_run |= is_dry_run;
     server.admission.admit(&request, &mut eviction, &Value::Null).await?;
     let options = match &eviction["deleteOptions"] {
         Value::Null => Value::Null,
@@ -221,12 +221,12 @@ fn shortage(budget: &Value) -> String {
     let name = meta::name(budget);
     let conditions = budget["status"]["conditions"].as_array().into_iter().flatten();
     let mut refusals = conditions.filter(|condition| condition["type"] == "DisruptionAllowed" && condition["status"] == "False");
-    let said = refusals.next().map(|refusal| (text(refusal, "/reason"), text(refusal, "/message")));
-    let said = said.filter(|(_, message)| !message.is_empty());
+    let reported = refusals.next().map(|refusal| (text(refusal, "/reason"), text(refusal, "/message")));
+    let reported = reported.filter(|(_, message)| !message.is_empty());
     let not_now = format!("The disruption budget {name} does not allow evicting pods currently");
     let number = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
     let (needs, has) = (number("desiredHealthy"), number("currentHealthy"));
-    match said {
+    match reported {
         Some(("SyncFailed", why)) => format!("{not_now} because it failed sync: {why}"),
         _ if has <= needs => format!("The disruption budget {name} needs {needs} healthy pods and has {has} currently"),
         Some((reason, why)) => format!("{not_now} ({reason}): {why}"),

@@ -83,14 +83,14 @@ impl Drop for RequestGuard {
 /// A response body that keeps its request active until it has been sent.
 pub struct TrackedBody {
     body: Body,
-    _turn: RequestGuard,
+    _guard: RequestGuard,
 }
 
 impl TrackedBody {
     /// Marks the request as answered and moves its guard into the response body.
     pub fn wrap(mut turn: RequestGuard, answer: Response<Body>) -> Response<Self> {
         turn.answer();
-        answer.map(|body| Self { body, _turn: turn })
+        answer.map(|body| Self { body, _guard: turn })
     }
 }
 

@@ -107,13 +107,13 @@ mod tests {
         let mut handed = PassedConnection::receive(theirs).await.unwrap();
         assert_eq!(handed.client().peer_addr().ok(), client.local_addr().ok());
         client.write_all(b"question").await.unwrap();
-        let mut heard = [0; 8];
-        handed.read_exact(&mut heard).await.unwrap();
+        let mut received = [0; 8];
+        handed.read_exact(&mut received).await.unwrap();
         handed.write_all(b"answer").await.unwrap();
         drop(handed);
         let mut answer = String::new();
         client.read_to_string(&mut answer).await.unwrap();
-        assert_eq!((&heard, answer.as_str()), (b"question", "answer"));
+        assert_eq!((&received, answer.as_str()), (b"question", "answer"));
         assert_eq!(ours.read(&mut [0]).await.unwrap(), 0, "the sender of the connection sees EOF");
     }
 

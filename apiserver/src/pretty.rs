@@ -25,7 +25,7 @@ pub fn is_wanted(info: &RequestInfo, headers: &HeaderMap) -> bool {
             let agent = headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
             PRETTY_USER_AGENTS.iter().any(|program| agent.starts_with(program))
         }
-        asked => matches!(asked, "1" | "t" | "T" | "true" | "TRUE" | "True"),
+        requested => matches!(requested, "1" | "t" | "T" | "true" | "TRUE" | "True"),
     }
 }
 

@@ -21,9 +21,9 @@ use crate::{
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-async fn member(folder: &tempfile::TempDir) -> Store {
+async fn member(directory: &tempfile::TempDir) -> Store {
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
-    let mut options = StoreOptions::new("a", folder.path().join("a"), any, any);
+    let mut options = StoreOptions::new("a", directory.path().join("a"), any, any);
     options.initial_cluster = vec![("a".to_owned(), "http://127.0.0.1:1".to_owned())];
     let store = Service::start(options).await.unwrap();
     store.ready().await.unwrap();
@@ -76,8 +76,8 @@ fn version(object: &Value) -> i64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_with_remote_store_survives_endpoint_failure() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let store = member(&directory).await;
     let mut ways = [Forwarder::new(&store).await, Forwarder::new(&store).await];
     let urls = ways.each_ref().map(|way| format!("http://{}", way.address));
     let remote = Remote::new(&urls, &ClientFiles::default()).unwrap();

@@ -46,10 +46,10 @@ pub fn leave_out_contents(answer: &mut Response<Body>) {
 }
 
 /// A streamed body. Chunks that are ready at the same time are coalesced.
-pub fn stream(pieces: impl Stream<Item = Bytes> + Send + Unpin + 'static) -> Body {
+pub fn stream(chunks: impl Stream<Item = Bytes> + Send + Unpin + 'static) -> Body {
     use futures::StreamExt;
-    let together = Coalesce { pieces: pieces.fuse(), next: None };
-    StreamBody::new(together.map(|piece| Ok(Frame::data(piece)))).boxed_unsync()
+    let together = Coalesce { chunks: chunks.fuse(), next: None };
+    StreamBody::new(together.map(|chunk| Ok(Frame::data(chunk)))).boxed_unsync()
 }
 
 /// A stream of the chunks that a producer future sends to a channel. Polling the stream drives the producer, which saves a task
@@ -57,13 +57,13 @@ pub fn stream(pieces: impl Stream<Item = Bytes> + Send + Unpin + 'static) -> Bod
 pub struct Made<F> {
     /// `None` once the producer has finished, which closes the channel.
     maker: Option<Pin<Box<F>>>,
-    pieces: mpsc::Receiver<Bytes>,
+    chunks: mpsc::Receiver<Bytes>,
 }
 
 impl<F> Made<F> {
-    /// `maker` must own the only sender of `pieces`.
-    pub fn new(maker: F, pieces: mpsc::Receiver<Bytes>) -> Self {
-        Self { maker: Some(Box::pin(maker)), pieces }
+    /// `maker` must own the only sender of `chunks`.
+    pub fn new(maker: F, chunks: mpsc::Receiver<Bytes>) -> Self {
+        Self { maker: Some(Box::pin(maker)), chunks }
     }
 }
 
@@ -71,14 +71,14 @@ impl<F: Future<Output = ()>> Stream for Made<F> {
     type Item = Bytes;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        if let Ok(piece) = self.pieces.try_recv() {
-            return Poll::Ready(Some(piece));
+        if let Ok(chunk) = self.chunks.try_recv() {
+            return Poll::Ready(Some(chunk));
         }
         if self.maker.as_mut().is_some_and(|maker| maker.as_mut().poll(context).is_ready()) {
             self.maker = None;
         }
-        match self.pieces.try_recv() {
-            Ok(piece) => Poll::Ready(Some(piece)),
+        match self.chunks.try_recv() {
+            Ok(chunk) => Poll::Ready(Some(chunk)),
             // The producer has registered this task's waker.
             Err(TryRecvError::Empty) => Poll::Pending,
             Err(TryRecvError::Disconnected) => Poll::Ready(None),
@@ -88,7 +88,7 @@ impl<F: Future<Output = ()>> Stream for Made<F> {
 
 /// Coalesces small chunks that are already available.
 struct Coalesce<S> {
-    pieces: futures::stream::Fuse<S>,
+    chunks: futures::stream::Fuse<S>,
     /// The chunk that did not fit in the previous frame.
     next: Option<Bytes>,
 }
@@ -99,19 +99,19 @@ impl<S: Stream<Item = Bytes> + Unpin> Stream for Coalesce<S> {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let first = match self.next.take() {
             Some(first) => first,
-            None => match ready!(Pin::new(&mut self.pieces).poll_next(context)) {
+            None => match ready!(Pin::new(&mut self.chunks).poll_next(context)) {
                 Some(first) => first,
                 None => return Poll::Ready(None),
             },
         };
-        let more = std::iter::from_fn(|| match Pin::new(&mut self.pieces).poll_next(context) {
-            Poll::Ready(piece) => piece,
+        let more = std::iter::from_fn(|| match Pin::new(&mut self.chunks).poll_next(context) {
+            Poll::Ready(chunk) => chunk,
             // The waker is registered; the next chunk starts a new frame.
             Poll::Pending => None,
         });
-        let (piece, left) = coalesce(first, more);
+        let (chunk, left) = coalesce(first, more);
         self.next = left;
-        Poll::Ready(Some(piece))
+        Poll::Ready(Some(chunk))
     }
 }
 
@@ -127,19 +127,19 @@ fn coalesce(first: Bytes, mut more: impl Iterator<Item = Bytes>) -> (Bytes, Opti
     let mut all = BytesMut::with_capacity(COALESCE_BYTES);
     all.extend_from_slice(&first);
     all.extend_from_slice(&second);
-    for piece in more {
-        if all.len() + piece.len() > COALESCE_BYTES {
-            return (all.freeze(), Some(piece));
+    for chunk in more {
+        if all.len() + chunk.len() > COALESCE_BYTES {
+            return (all.freeze(), Some(chunk));
         }
-        all.extend_from_slice(&piece);
+        all.extend_from_slice(&chunk);
     }
     (all.freeze(), None)
 }
 
 /// Builds a response of known length from buffered chunks.
 #[must_use]
-pub fn of_pieces(code: StatusCode, content_type: HeaderValue, pieces: Vec<Bytes>) -> Response<Body> {
-    let all = Arc::new(pieces);
+pub fn of_chunks(code: StatusCode, content_type: HeaderValue, chunks: Vec<Bytes>) -> Response<Body> {
+    let all = Arc::new(chunks);
     let body = Pieces { all: all.clone(), next: 0, left: None }.map_err(|never| match never {}).boxed_unsync();
     let mut response = with_body(code, content_type, body);
     response.extensions_mut().insert(gzip::Plain(all));
@@ -170,9 +170,9 @@ impl http_body::Body for Pieces {
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let Some(first) = self.next() else { return Poll::Ready(None) };
-        let (piece, left) = coalesce(first, &mut *self);
+        let (chunk, left) = coalesce(first, &mut *self);
         self.left = left;
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -181,7 +181,7 @@ impl http_body::Body for Pieces {
 
     fn size_hint(&self) -> SizeHint {
         let rest = self.all.iter().skip(self.next).chain(&self.left);
-        SizeHint::with_exact(rest.map(|piece| piece.len() as u64).sum())
+        SizeHint::with_exact(rest.map(|chunk| chunk.len() as u64).sum())
     }
 }
 
@@ -256,7 +256,7 @@ mod tests {
     async fn small_chunks_are_coalesced_without_loss() {
         let sent = [10, 20, COALESCE_BYTES - 30, 1, 3 * COALESCE_BYTES, 5, COALESCE_BYTES, 7];
         let received = [COALESCE_BYTES, 1, 3 * COALESCE_BYTES, 5, COALESCE_BYTES, 7];
-        let whole = of_pieces(StatusCode::OK, JSON, sent.map(piece).to_vec()).into_body();
+        let whole = of_chunks(StatusCode::OK, JSON, sent.map(piece).to_vec()).into_body();
         assert_eq!(whole.size_hint().exact().unwrap(), sent.iter().sum::<usize>() as u64);
         assert_eq!(lengths(whole).await, received);
         assert_eq!(lengths(stream(futures::stream::iter(sent.map(piece)))).await, received);

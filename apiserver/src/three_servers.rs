@@ -127,14 +127,14 @@ async fn consistent_reads_and_watches_fail_without_quorum() {
     for member in 0..3 {
         servers.cut_off(member);
     }
-    let asked = servers.handles.iter().map(|handle| async move {
+    let calls = servers.handles.iter().map(|handle| async move {
         let newest = get(handle, &format!("{MAPS}/first")).await;
         let known = get(handle, &format!("{MAPS}?resourceVersion=0")).await;
         eventually(async || (get(handle, "/readyz").await.code == StatusCode::INTERNAL_SERVER_ERROR).then_some(())).await;
         let watch = testing::send(handle, Method::GET, &format!("{MAPS}?watch=true"), &[], "").await;
         (newest.code.as_u16(), known.code.as_u16(), watch.code.as_u16())
     });
-    for answers in futures::future::join_all(asked).await {
+    for answers in futures::future::join_all(calls).await {
         assert_eq!(answers, (503, 200, 503));
     }
     servers.heal();

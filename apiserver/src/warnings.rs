@@ -29,8 +29,8 @@ impl Warnings {
         let text = text.into();
         let mut known = self.0.lock();
         // Past the limit, a warning would not be sent even truncated. Control characters are invalid in a header.
-        let is_told = known.letters <= TOTAL_CHARS_MAX && !text.is_empty() && !text.contains(char::is_control);
-        if is_told && !known.texts.contains(&text) {
+        let should_warn = known.letters <= TOTAL_CHARS_MAX && !text.is_empty() && !text.contains(char::is_control);
+        if should_warn && !known.texts.contains(&text) {
             known.letters += char_count(beginning(&text));
             known.texts.push(text);
         }
@@ -38,12 +38,6 @@ impl Warnings {
 
     pub fn extend(&self, texts: impl IntoIterator<Item = String>) {
         texts.into_iter().for_each(|text| self.add(text));
-    }
-
-    /// Returns the warning texts, so that they can be added to another request.
-    #[must_use]
-    pub fn into_texts(self) -> Vec<String> {
-        self.0.into_inner().texts
     }
 
     /// Appends the warnings to the response headers, truncating them if necessary.
@@ -80,14 +74,14 @@ fn bounded(texts: &[String]) -> Vec<&str> {
     let Some(last) = sums.into_iter().position(|sum| sum > TOTAL_CHARS_MAX) else {
         return texts.iter().map(String::as_str).collect();
     };
-    let mut told = 0;
+    let mut count = 0;
     let mut shortened = Vec::new();
     for (index, text) in texts.iter().enumerate() {
-        if index > last && told >= TOTAL_CHARS_MAX {
+        if index > last && count >= TOTAL_CHARS_MAX {
             break;
         }
         let text = beginning(text);
-        told += char_count(text);
+        count += char_count(text);
         shortened.push(text);
     }
     shortened

@@ -81,8 +81,8 @@ impl Api {
         let status = response.status();
         let bytes = tokio::time::timeout(DEADLINE, response.into_body().collect()).await.context("no end in time")??.to_bytes();
         if !status.is_success() {
-            let said: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-            let message = said["message"].as_str().map_or_else(|| String::from_utf8_lossy(&bytes).into_owned(), str::to_owned);
+            let reply: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+            let message = reply["message"].as_str().map_or_else(|| String::from_utf8_lossy(&bytes).into_owned(), str::to_owned);
             bail!(Refused { code: status.as_u16(), message });
         }
         serde_json::from_slice(&bytes).context("parse an answer")

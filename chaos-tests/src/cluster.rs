@@ -93,7 +93,7 @@ pub struct Cluster {
     pub name: String,
     pub kubeconfig: PathBuf,
     binary: PathBuf,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     place: Place,
     size: Size,
     settings: Vec<(String, String)>,
@@ -115,14 +115,14 @@ impl Cluster {
 
     /// Creates the cluster's directory. Call [`Self::up`] to start it.
     pub fn prepare(binary: &Path, place: &Place, size: Size, mirrors: &str) -> Result<Self> {
-        let folder = tempfile::tempdir().context("make a folder")?;
-        std::fs::write(folder.path().join("registries.yaml"), mirrors).context("write the mirrors")?;
-        let kubeconfig = folder.path().join("kubeconfig");
+        let directory = tempfile::tempdir().context("make a folder")?;
+        std::fs::write(directory.path().join("registries.yaml"), mirrors).context("write the mirrors")?;
+        let kubeconfig = directory.path().join("kubeconfig");
         Ok(Self {
             name: place.name.clone(),
             kubeconfig,
             binary: binary.to_owned(),
-            folder,
+            directory,
             place: place.clone(),
             size,
             settings: Vec::new(),
@@ -138,7 +138,7 @@ impl Cluster {
 
     /// Runs `kontiki up`, which starts the cluster unless it is already running.
     pub fn up(&self) -> Result<String> {
-        let mirrors = self.folder.path().join("registries.yaml");
+        let mirrors = self.directory.path().join("registries.yaml");
         let mirrors = mirrors.to_str().context("the folder has a name")?;
         let (port, servers, agents) = (self.place.port.to_string(), self.size.servers.to_string(), self.size.agents.to_string());
         let name = &self.place.name;
@@ -171,7 +171,7 @@ impl Cluster {
     /// The cluster's temporary directory, removed on drop.
     #[must_use]
     pub fn folder(&self) -> &Path {
-        self.folder.path()
+        self.directory.path()
     }
 
     /// Stops all nodes but keeps their data.
@@ -187,7 +187,7 @@ impl Cluster {
     /// The directory passed as `KONTIKI_STATE`.
     #[must_use]
     pub fn state(&self) -> PathBuf {
-        self.folder.path().join("state")
+        self.directory.path().join("state")
     }
 
     /// Returns a node's state directory.

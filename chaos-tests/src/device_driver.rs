@@ -116,8 +116,8 @@ impl DevicePlugin for Zeroes {
     async fn list_and_watch(&self, _: Request<Empty>) -> Result<Response<Self::ListAndWatchStream>, Status> {
         let device = |(id, health): (&str, &str)| Device { id: id.to_owned(), health: health.to_owned(), topology: None };
         let devices = [("first", "Healthy"), ("second", "Healthy"), ("broken", "Unhealthy")].map(device).to_vec();
-        let told = stream::once(async { Ok(ListAndWatchResponse { devices }) });
-        Ok(Response::new(told.chain(stream::pending()).boxed()))
+        let initial = stream::once(async { Ok(ListAndWatchResponse { devices }) });
+        Ok(Response::new(initial.chain(stream::pending()).boxed()))
     }
 
     async fn get_preferred_allocation(

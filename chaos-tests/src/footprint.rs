@@ -47,10 +47,10 @@ pub fn rules(cluster: &Records, node: &str) -> Result<String> {
 /// Whether a pod has a cgroup on a node. The cgroup is removed after the pod's last process exits.
 #[must_use]
 pub fn has_pod(cluster: &Records, node: &str, uid: &str) -> bool {
-    fn below(folder: &Path, name: &str) -> bool {
-        let folders =
-            std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
-        folders.into_iter().any(|path| path.ends_with(name) || below(&path, name))
+    fn below(directory: &Path, name: &str) -> bool {
+        let directories =
+            std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
+        directories.into_iter().any(|path| path.ends_with(name) || below(&path, name))
     }
     below(&cluster.group(node).join("kubepods"), &format!("pod{uid}"))
 }
@@ -69,9 +69,10 @@ fn elements(ruleset: &Value) -> usize {
 }
 
 /// Counts the pod cgroups and processes under a cgroup.
-fn groups(folder: &Path) -> (usize, usize) {
-    let own = std::fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default().lines().count();
-    let below = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
+fn groups(directory: &Path) -> (usize, usize) {
+    let own = std::fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default().lines().count();
+    let below =
+        std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
     below.fold((0, own), |(count, processes), path| {
         let (more, inside) = groups(&path);
         // QoS class cgroups are permanent, so they are not counted.

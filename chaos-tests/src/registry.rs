@@ -61,10 +61,10 @@ pub const PULLS: &str = "example.com/pulls";
 
 /// Writes two image credential providers: one gated by [`NODES_MAY`], one by the [`PULLS`] annotation. Returns the environment
 /// variables that configure kubelets to use them.
-pub fn provider(folder: &Path) -> Result<Vec<(&'static str, String)>> {
-    let configuration = folder.join("credentials.yaml");
+pub fn provider(directory: &Path) -> Result<Vec<(&'static str, String)>> {
+    let configuration = directory.join("credentials.yaml");
     let version = "credentialprovider.kubelet.k8s.io/v1";
-    let (host, (user, password), may) = (private_host(), USER, folder.join(NODES_MAY));
+    let (host, (user, password), may) = (private_host(), USER, directory.join(NODES_MAY));
     let login = format!(r#""{host}": {{"username": "{user}", "password": "{password}"}}"#);
     let answer = |auth: &str| {
         format!(
@@ -74,7 +74,7 @@ pub fn provider(folder: &Path) -> Result<Vec<(&'static str, String)>> {
     let (yes, no) = (answer(&login), answer(""));
     let is_known = format!("grep '\"{PULLS}\":\"yes\"' | grep -q '\"serviceAccountToken\":\"ey'");
     for (name, condition) in [("credentials", format!("[ -e '{}' ]", may.display())), ("accounts", is_known)] {
-        let program = folder.join(name);
+        let program = directory.join(name);
         std::fs::write(&program, format!("#!/bin/sh\nif {condition}; then echo '{yes}'; else echo '{no}'; fi\n"))?;
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755))?;
     }
@@ -90,20 +90,20 @@ pub fn provider(folder: &Path) -> Result<Vec<(&'static str, String)>> {
     std::fs::write(&configuration, format!("{head}providers: [{providers}]\n"))?;
     Ok(vec![
         ("KONTIKI_IMAGE_CREDENTIAL_PROVIDER_CONFIG", configuration.display().to_string()),
-        ("KONTIKI_IMAGE_CREDENTIAL_PROVIDER_BIN_DIR", folder.display().to_string()),
+        ("KONTIKI_IMAGE_CREDENTIAL_PROVIDER_BIN_DIR", directory.display().to_string()),
     ])
 }
 
 /// Starts one registry. `more` is appended to its configuration file.
-fn serve(files: &Path, folder: &Path, namespace: &str, name: &str, port: u16, more: &str) -> Result<Child> {
-    let config = folder.join(format!("{name}.yml"));
+fn serve(files: &Path, directory: &Path, namespace: &str, name: &str, port: u16, more: &str) -> Result<Child> {
+    let config = directory.join(format!("{name}.yml"));
     let images = files.join("registry");
     let settings = format!(
         "version: 0.1\nlog: {{level: info}}\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: \"{ADDRESS}:{port}\"}}\n{more}",
         images.display()
     );
     std::fs::write(&config, settings)?;
-    let output = File::create(folder.join(format!("{name}.log")))?;
+    let output = File::create(directory.join(format!("{name}.log")))?;
     Command::new("ip")
         .args(["netns", "exec", namespace])
         .arg(files.join("tools/usr/bin/docker-registry"))
@@ -118,7 +118,7 @@ fn serve(files: &Path, folder: &Path, namespace: &str, name: &str, port: u16, mo
 
 impl Registry {
     /// Starts the registry on the network of a running cluster.
-    pub fn start(files: &Path, cluster: &str, folder: &Path) -> Result<Self> {
+    pub fn start(files: &Path, cluster: &str, directory: &Path) -> Result<Self> {
         let namespace = format!("registry-{cluster}");
         let link = format!("kontiki-{cluster}");
         // Remove any leftover from a killed run.
@@ -128,12 +128,12 @@ impl Registry {
         ip(&["-n", &link, "link", "set", "registry", "master", "nodes", "up"])?;
         ip(&["-n", &namespace, "address", "add", &format!("{ADDRESS}/24"), "dev", "eth0"])?;
         ip(&["-n", &namespace, "link", "set", "eth0", "up"])?;
-        let passwords = folder.join("registry.htpasswd");
+        let passwords = directory.join("registry.htpasswd");
         std::fs::write(&passwords, PASSWORD_FILE)?;
         let auth = format!("auth: {{htpasswd: {{realm: private, path: {}}}}}\n", passwords.display());
-        let serve = |name: &str, port: u16, more: &str| serve(files, folder, &namespace, name, port, more);
+        let serve = |name: &str, port: u16, more: &str| serve(files, directory, &namespace, name, port, more);
         let processes = [serve("registry", PORT, "")?, serve("private-registry", PRIVATE_PORT, &auth)?];
-        Ok(Self { namespace, processes, log: folder.join("registry.log") })
+        Ok(Self { namespace, processes, log: directory.join("registry.log") })
     }
 
     /// Returns the client addresses that have requested nginx blobs.

@@ -89,15 +89,15 @@ impl Driver {
         let _turn = self.turn.lock().await;
         let output = Command::new("nsenter").arg(&self.mounts).args(arguments).output();
         let output = output.map_err(|error| Status::internal(error.to_string()))?;
-        let said = || Status::internal(format!("{arguments:?}: {}", String::from_utf8_lossy(&output.stderr)));
-        if output.status.success() { Ok(()) } else { Err(said()) }
+        let message = || Status::internal(format!("{arguments:?}: {}", String::from_utf8_lossy(&output.stderr)));
+        if output.status.success() { Ok(()) } else { Err(message()) }
     }
 
     async fn bind(&self, volume: &str, target: &str) -> Result<(), Status> {
-        let folder = self.volumes.join(volume);
-        std::fs::create_dir_all(&folder)?;
+        let directory = self.volumes.join(volume);
+        std::fs::create_dir_all(&directory)?;
         self.run(&["mkdir", "-p", target]).await?;
-        self.run(&["mount", "--bind", &folder.to_string_lossy(), target]).await
+        self.run(&["mount", "--bind", &directory.to_string_lossy(), target]).await
     }
 }
 

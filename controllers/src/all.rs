@@ -90,8 +90,8 @@ mod tests {
             Controller::new(daemon_set::start),
             Controller::new(disruption::start),
         ];
-        let asked = testing::requests_by_path_within(of_sets, objects, documents, Duration::from_secs(40)).await;
-        assert!(asked.contains_key("/api/v1/namespaces/replicas/pods"), "{asked:#?}");
-        assert!(!asked.keys().any(|path| path.contains("/daemons/")), "{asked:#?}");
+        let requests = testing::requests_by_path_within(of_sets, objects, documents, Duration::from_secs(40)).await;
+        assert!(requests.contains_key("/api/v1/namespaces/replicas/pods"), "{requests:#?}");
+        assert!(!requests.keys().any(|path| path.contains("/daemons/")), "{requests:#?}");
     }
 }

@@ -120,12 +120,12 @@ pub async fn added(client: &Client) -> Result<Added, Error> {
     let built_in = || registry::all().iter().map(|resource| resource.key);
     let groups: Groups = get(client, "/apis".to_owned()).await?;
     let is_added = |(group, version): &(String, String)| !built_in().any(|key| key.group == group && key.version == version);
-    let asked = groups.groups.into_iter().flat_map(Group::versions).filter(is_added).map(async |(group, version)| {
+    let calls = groups.groups.into_iter().flat_map(Group::versions).filter(is_added).map(async |(group, version)| {
         let found = get::<Resources>(client, format!("/apis/{group}/{version}")).await;
         (group, version, found)
     });
     let (mut added, mut seen) = (Added::default(), built_in().map(|key| (key.group, key.plural)).collect::<HashSet<_>>());
-    for (group, version, found) in join_all(asked).await {
+    for (group, version, found) in join_all(calls).await {
         match found {
             Ok(found) => {
                 let fresh = kinds(&group, &version, found).filter(|kind| seen.insert((kind.key.group, kind.key.plural)));

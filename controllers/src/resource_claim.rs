@@ -214,8 +214,8 @@ pub fn start_templates(context: &Arc<Context>, cancel: CancellationToken) -> Box
 /// bound pods.
 fn pods_concerned(context: &Context, old: Option<&ResourceClaim>, new: Option<&ResourceClaim>) -> Vec<ObjectKey> {
     let has_devices = |claim: Option<&ResourceClaim>| claim.is_some_and(|claim| claim.status.allocation.is_some());
-    let is_news = new.is_none() || (has_devices(new) && !has_devices(old));
-    let Some(meta) = new.or(old).filter(|_| is_news).map(|claim| &claim.metadata) else { return Vec::new() };
+    let is_changed = new.is_none() || (has_devices(new) && !has_devices(old));
+    let Some(meta) = new.or(old).filter(|_| is_changed).map(|claim| &claim.metadata) else { return Vec::new() };
     match meta.controller().filter(|owner| owner.kind == PODS.kind) {
         Some(owner) => vec![ObjectKey::new(meta.namespace.clone(), owner.name.clone())],
         None if new.is_none() => Vec::new(),

@@ -82,8 +82,8 @@ pub async fn requests_within(
     time: Duration,
     path: &str,
 ) -> usize {
-    let asked = requests_by_path_within(erased(controllers), objects, documents, time).await;
-    asked.get(path).copied().unwrap_or(0)
+    let requests = requests_by_path_within(erased(controllers), objects, documents, time).await;
+    requests.get(path).copied().unwrap_or(0)
 }
 
 /// Runs controllers for `time`, each once its caches have synced. Returns the request count of each path.
@@ -124,8 +124,8 @@ pub async fn records_event(
     words: &str,
 ) -> bool {
     let api = Api::with(objects, []);
-    let is_told = || api.0.lock().all.values().any(|one| one.object["message"] == words);
-    work(controllers, Arc::clone(&api), is_told).await
+    let is_reported = || api.0.lock().all.values().any(|one| one.object["message"] == words);
+    work(controllers, Arc::clone(&api), is_reported).await
 }
 
 /// Runs controllers until `is_done`. Returns false on timeout.

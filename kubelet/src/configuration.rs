@@ -279,39 +279,39 @@ impl Configuration {
     pub fn parse(text: &str) -> Result<Self, Error> {
         // An empty YAML document is null.
         let file: Option<File> = kontiki_yaml::from_slice_strict(text.as_bytes()).map_err(Error::Format)?;
-        let mut mistakes = ValidationErrors::default();
-        let read = Self::default().with(file.unwrap_or_default(), &mut mistakes);
-        let said: Option<serde_norway::Mapping> = kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
+        let mut errors = ValidationErrors::default();
+        let read = Self::default().with(file.unwrap_or_default(), &mut errors);
+        let fields: Option<serde_norway::Mapping> = kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
         let obeyed = serde_norway::to_value(File::default()).map_err(|error| Error::Format(error.to_string().into()))?;
-        if let (Some(said), Some(obeyed)) = (said, obeyed.as_mapping()) {
-            mistakes.0.extend(fixed_fields::unsupported_fields(&said, obeyed));
+        if let (Some(fields), Some(obeyed)) = (fields, obeyed.as_mapping()) {
+            errors.0.extend(fixed_fields::unsupported_fields(&fields, obeyed));
         }
-        if mistakes.0.is_empty() { Ok(read) } else { Err(Error::Values(mistakes.0)) }
+        if errors.0.is_empty() { Ok(read) } else { Err(Error::Values(errors.0)) }
     }
 
-    fn with(mut self, file: File, mistakes: &mut ValidationErrors) -> Self {
-        for (field, said, known) in [("apiVersion", &file.api_version, TYPE.0), ("kind", &file.kind, TYPE.1)] {
-            if let Some(said) = said.as_ref().filter(|said| *said != known) {
-                mistakes.add(field, said, &format!("only {known} is supported"));
+    fn with(mut self, file: File, errors: &mut ValidationErrors) -> Self {
+        for (field, actual, known) in [("apiVersion", &file.api_version, TYPE.0), ("kind", &file.kind, TYPE.1)] {
+            if let Some(actual) = actual.as_ref().filter(|actual| *actual != known) {
+                errors.add(field, actual, &format!("only {known} is supported"));
             }
         }
         if let Some(size) = &file.container_log_max_size {
             match size.parse::<Quantity>() {
                 // As in Kubernetes, a negative size disables the limit.
                 Ok(size) => self.logs.bytes_max = u64::try_from(size.whole()).ok(),
-                Err(_) => mistakes.add("containerLogMaxSize", size, "not a quantity"),
+                Err(_) => errors.add("containerLogMaxSize", size, "not a quantity"),
             }
         }
         if let Some(files) = file.container_log_max_files {
             match usize::try_from(files) {
                 Ok(files) if files > 1 => self.logs.files_max = files,
-                _ => mistakes.add("containerLogMaxFiles", files, "must be greater than 1"),
+                _ => errors.add("containerLogMaxFiles", files, "must be greater than 1"),
             }
         }
         if let Some(period) = &file.container_log_monitor_interval {
-            match mistakes.duration("containerLogMonitorInterval", period) {
+            match errors.duration("containerLogMonitorInterval", period) {
                 Some(period) if period < Duration::from_secs(3) => {
-                    mistakes.add("containerLogMonitorInterval", period, "must be at least 3 seconds");
+                    errors.add("containerLogMonitorInterval", period, "must be at least 3 seconds");
                 }
                 Some(period) => self.logs_period = period,
                 None => {}
@@ -324,32 +324,32 @@ impl Configuration {
         self.pods_max = file.max_pods.filter(|most| *most > 0).map_or(self.pods_max, u64::from);
         self.pod_pids_max = file.pod_pids_limit.filter(|most| *most > 0);
         self.reserved = [("kubeReserved", &file.kube_reserved), ("systemReserved", &file.system_reserved)]
-            .map(|(field, texts)| reserved(field, texts, mistakes));
-        self.read_runtime(&file, mistakes);
-        self.read_eviction(&file, mistakes);
-        self.read_placement(&file, mistakes);
+            .map(|(field, texts)| reserved(field, texts, errors));
+        self.read_runtime(&file, errors);
+        self.read_eviction(&file, errors);
+        self.read_placement(&file, errors);
         self.kills_singly = file.single_process_oom_kill.unwrap_or_default();
         self.protects_kernel = file.protect_kernel_defaults;
         match file.memory_swap.swap_behavior.as_deref().unwrap_or_default() {
             "" | "NoSwap" => {}
             "LimitedSwap" => self.limited_swap = true,
-            other => mistakes.add("memorySwap.swapBehavior", other, "must be NoSwap or LimitedSwap"),
+            other => errors.add("memorySwap.swapBehavior", other, "must be NoSwap or LimitedSwap"),
         }
-        self.read_images(&file, mistakes);
-        self.shutdown = shutdown(&file, mistakes);
+        self.read_images(&file, errors);
+        self.shutdown = shutdown(&file, errors);
         if let Some(period) = &file.crash_loop_back_off.max_container_restart_period {
             let field = "crashLoopBackOff.maxContainerRestartPeriod";
-            match mistakes.duration(field, period) {
+            match errors.duration(field, period) {
                 Some(longest) if (Duration::from_secs(1)..=back_off::LONGEST).contains(&longest) => {
                     self.restart_wait_max = longest;
                 }
-                Some(_) => mistakes.add(field, period, "must be between 1s and 300s"),
+                Some(_) => errors.add(field, period, "must be between 1s and 300s"),
                 None => {}
             }
         }
         for (gate, is_open) in &file.feature_gates {
             if let Some(why) = gates::refusal(gate, *is_open) {
-                mistakes.add(&format!("featureGates[{gate}]"), is_open, why);
+                errors.add(&format!("featureGates[{gate}]"), is_open, why);
             }
         }
         let is_named = |path: &PathBuf| !path.as_os_str().is_empty();
@@ -362,33 +362,33 @@ impl Configuration {
         self
     }
 
-    fn read_runtime(&mut self, file: &File, mistakes: &mut ValidationErrors) {
+    fn read_runtime(&mut self, file: &File, errors: &mut ValidationErrors) {
         if let Some(text) = file.container_runtime_endpoint.as_ref().filter(|text| !text.is_empty()) {
-            let parsed = text.parse::<Endpoint>().map_err(|error| mistakes.add("containerRuntimeEndpoint", text, &error));
+            let parsed = text.parse::<Endpoint>().map_err(|error| errors.add("containerRuntimeEndpoint", text, &error));
             self.runtime_endpoint = parsed.ok();
         }
         match file.cgroup_driver.as_deref().unwrap_or_default() {
             "" => {}
             "cgroupfs" => self.cgroup_driver = Some(CgroupDriver::Cgroupfs),
             "systemd" => self.cgroup_driver = Some(CgroupDriver::Systemd),
-            other => mistakes.add("cgroupDriver", other, "must be cgroupfs or systemd"),
+            other => errors.add("cgroupDriver", other, "must be cgroupfs or systemd"),
         }
     }
 
-    fn read_eviction(&mut self, file: &File, mistakes: &mut ValidationErrors) {
+    fn read_eviction(&mut self, file: &File, errors: &mut ValidationErrors) {
         // As in Kubernetes, the file's thresholds replace all defaults unless `mergeDefaultEvictionSettings` is set.
         if let Some(hard) = &file.eviction_hard {
             let before = if file.merge_default_eviction_settings { default_thresholds() } else { Thresholds::new() };
-            self.eviction.hard = read_thresholds("evictionHard", hard, before, mistakes);
+            self.eviction.hard = read_thresholds("evictionHard", hard, before, errors);
         }
-        self.eviction.soft = soft_thresholds(file, mistakes);
+        self.eviction.soft = soft_thresholds(file, errors);
         // Zero is invalid as a threshold, but is the default for minimum reclaim.
         let is_something = |text: &str| !text.parse::<Quantity>().is_ok_and(Quantity::is_zero);
         let reclaim = file.eviction_minimum_reclaim.clone().into_iter().filter(|(_, text)| is_something(text)).collect();
-        self.eviction.reclaim = read_thresholds("evictionMinimumReclaim", &reclaim, Thresholds::new(), mistakes);
+        self.eviction.reclaim = read_thresholds("evictionMinimumReclaim", &reclaim, Thresholds::new(), errors);
         self.eviction.grace_max = Duration::from_secs(file.eviction_max_pod_grace_period.into());
         let period = file.eviction_pressure_transition_period.as_ref();
-        self.eviction.transition = mistakes.duration_or("evictionPressureTransitionPeriod", period, self.eviction.transition);
+        self.eviction.transition = errors.duration_or("evictionPressureTransitionPeriod", period, self.eviction.transition);
     }
 }
 
@@ -402,58 +402,58 @@ fn read_thresholds(
     field: &str,
     texts: &BTreeMap<String, String>,
     mut wanted: Thresholds,
-    mistakes: &mut ValidationErrors,
+    errors: &mut ValidationErrors,
 ) -> Thresholds {
     for (name, text) in texts {
         match thresholds::parse(name, text) {
             Ok((signal, Some(least))) => drop(wanted.insert(signal, least)),
             Ok((signal, None)) => drop(wanted.remove(&signal)),
-            Err(why) => mistakes.add(&format!("{field}[{name}]"), text, &why),
+            Err(why) => errors.add(&format!("{field}[{name}]"), text, &why),
         }
     }
     wanted
 }
 
-fn reserved(field: &str, texts: &BTreeMap<String, String>, mistakes: &mut ValidationErrors) -> Reserved {
+fn reserved(field: &str, texts: &BTreeMap<String, String>, errors: &mut ValidationErrors) -> Reserved {
     let mut reserved = Reserved::default();
     for (resource, text) in texts {
         if let Err(why) = reserved.add(resource, text) {
-            mistakes.add(&format!("{field}[{resource}]"), text, why);
+            errors.add(&format!("{field}[{resource}]"), text, why);
         }
     }
     reserved
 }
 
-fn soft_thresholds(file: &File, mistakes: &mut ValidationErrors) -> BTreeMap<Signal, (ThresholdValue, Duration)> {
+fn soft_thresholds(file: &File, errors: &mut ValidationErrors) -> BTreeMap<Signal, (ThresholdValue, Duration)> {
     let mut soft = BTreeMap::new();
-    for (signal, least) in read_thresholds("evictionSoft", &file.eviction_soft, Thresholds::new(), mistakes) {
+    for (signal, least) in read_thresholds("evictionSoft", &file.eviction_soft, Thresholds::new(), errors) {
         let name = signal.name();
         match file.eviction_soft_grace_period.get(name) {
             Some(text) => {
-                let patience = mistakes.duration(&format!("evictionSoftGracePeriod[{name}]"), text);
-                soft.extend(patience.map(|patience| (signal, (least, patience))));
+                let grace = errors.duration(&format!("evictionSoftGracePeriod[{name}]"), text);
+                soft.extend(grace.map(|grace| (signal, (least, grace))));
             }
             None => {
                 let written = file.eviction_soft.get(name).map_or("", String::as_str);
-                mistakes.add(&format!("evictionSoft[{name}]"), written, "evictionSoftGracePeriod must also specify this signal");
+                errors.add(&format!("evictionSoft[{name}]"), written, "evictionSoftGracePeriod must also specify this signal");
             }
         }
     }
     soft
 }
 
-fn shutdown(file: &File, mistakes: &mut ValidationErrors) -> Vec<Period> {
+fn shutdown(file: &File, errors: &mut ValidationErrors) -> Vec<Period> {
     let mut duration =
-        |field, text: &Option<String>| text.as_ref().and_then(|text| mistakes.duration(field, text)).unwrap_or_default();
+        |field, text: &Option<String>| text.as_ref().and_then(|text| errors.duration(field, text)).unwrap_or_default();
     let all = duration("shutdownGracePeriod", &file.shutdown_grace_period);
     let critical = duration("shutdownGracePeriodCriticalPods", &file.shutdown_grace_period_critical_pods);
     if critical > all {
-        mistakes.add("shutdownGracePeriodCriticalPods", critical, "must be at most shutdownGracePeriod");
+        errors.add("shutdownGracePeriodCriticalPods", critical, "must be at most shutdownGracePeriod");
     }
     let by_priority = &file.shutdown_grace_period_by_pod_priority;
     let is_set = !all.is_zero() || !critical.is_zero();
     if is_set && !by_priority.is_empty() {
-        mistakes.add("shutdownGracePeriodByPodPriority", by_priority.len(), "cannot be set along with shutdownGracePeriod");
+        errors.add("shutdownGracePeriodByPodPriority", by_priority.len(), "cannot be set along with shutdownGracePeriod");
     }
     if by_priority.is_empty() {
         return crate::shutdown::periods(all, critical);

@@ -42,14 +42,14 @@ static SIZES: LazyLock<Mutex<HashMap<PathBuf, Known>>> = LazyLock::new(Mutex::de
 static SCAN_PERMITS: Semaphore = Semaphore::const_new(AT_ONCE);
 
 /// The bytes and inodes used under a directory. Zero until the first scan completes.
-pub async fn of(folder: PathBuf) -> (u64, u64) {
+pub async fn of(directory: PathBuf) -> (u64, u64) {
     let now = Instant::now();
     let size = {
         let mut sizes = SIZES.lock();
-        sizes.retain(|_, (asked, _)| now.duration_since(*asked) < IDLE_TIMEOUT);
+        sizes.retain(|_, (last_used, _)| now.duration_since(*last_used) < IDLE_TIMEOUT);
         let unknown = || Arc::new(watch::Sender::new(Size { found: (0, 0), due: now, is_counted: false }));
-        let (asked, size) = sizes.entry(folder.clone()).or_insert_with(|| (now, unknown()));
-        *asked = now;
+        let (last_used, size) = sizes.entry(directory.clone()).or_insert_with(|| (now, unknown()));
+        *last_used = now;
         Arc::clone(size)
     };
     let begins = size.send_if_modified(|size| {
@@ -58,18 +58,18 @@ pub async fn of(folder: PathBuf) -> (u64, u64) {
         begins
     });
     if begins {
-        tokio::spawn(count(folder, Arc::clone(&size)));
+        tokio::spawn(count(directory, Arc::clone(&size)));
     }
-    let mut news = size.subscribe();
+    let mut receiver = size.subscribe();
     // On timeout, return the stale value.
-    let _ = tokio::time::timeout(REFRESH_TIMEOUT, news.wait_for(|size| !size.is_counted)).await;
+    let _ = tokio::time::timeout(REFRESH_TIMEOUT, receiver.wait_for(|size| !size.is_counted)).await;
     size.borrow().found
 }
 
-async fn count(folder: PathBuf, size: Arc<watch::Sender<Size>>) {
+async fn count(directory: PathBuf, size: Arc<watch::Sender<Size>>) {
     let _turn = SCAN_PERMITS.acquire().await;
     let began = Instant::now();
-    let found = tokio::task::spawn_blocking(move || disk::size(&folder)).await.unwrap_or_default();
+    let found = tokio::task::spawn_blocking(move || disk::size(&directory)).await.unwrap_or_default();
     let rest = CACHE_TTL.0.max(began.elapsed().saturating_mul(CACHE_TTL.1));
     size.send_replace(Size { found, due: Instant::now() + rest, is_counted: false });
 }
@@ -83,11 +83,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn directory_size_is_cached_until_it_expires() {
-        let folder = tempfile::tempdir().unwrap();
-        let inodes = async || of(folder.path().to_owned()).await.1;
-        fs::write(folder.path().join("one"), "1").unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let inodes = async || of(directory.path().to_owned()).await.1;
+        fs::write(directory.path().join("one"), "1").unwrap();
         assert_eq!(inodes().await, 1);
-        fs::write(folder.path().join("two"), "2").unwrap();
+        fs::write(directory.path().join("two"), "2").unwrap();
         assert_eq!(inodes().await, 1, "the cached size is returned before it expires");
         tokio::time::advance(CACHE_TTL.0 * 2).await;
         assert_eq!(inodes().await, 2);

@@ -17,8 +17,8 @@ use crate::runtime::FileSystem;
 const FOREIGN_BYTES_MAX: u64 = 1 << 20;
 
 /// Capacity and free space of the file system that contains a directory. Zero if `statvfs` fails.
-pub fn file_system(folder: &Path) -> FileSystem {
-    statvfs(folder).map_or_else(
+pub fn file_system(directory: &Path) -> FileSystem {
+    statvfs(directory).map_or_else(
         |_| FileSystem::default(),
         |stat| FileSystem {
             capacity_bytes: stat.blocks() * stat.fragment_size(),
@@ -37,7 +37,7 @@ pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
     writer.write_all(&serde_json::to_vec(value)?)?;
     writer.sync_all()?;
     fs::rename(fresh, file)?;
-    file.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+    file.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 /// Reads a JSON file. Returns `None` if it does not exist.
@@ -50,11 +50,11 @@ pub fn read<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
 
 /// Reads the start of a file in a directory that a container controls. Symlinks cannot escape the directory. Returns `None` for
 /// anything but a regular file.
-pub fn read_inside(folder: &Path, path: &str) -> Option<Vec<u8>> {
-    let folder = openat2(CWD, folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::empty()).ok()?;
+pub fn read_inside(directory: &Path, path: &str) -> Option<Vec<u8>> {
+    let directory = openat2(CWD, directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::empty()).ok()?;
     // Check the type before opening for reading: a FIFO would block forever, and opening some devices has side effects.
     let inside = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    let held = File::from(openat2(folder, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), inside).ok()?);
+    let held = File::from(openat2(directory, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), inside).ok()?);
     if !held.metadata().ok()?.is_file() {
         return None;
     }
@@ -65,11 +65,11 @@ pub fn read_inside(folder: &Path, path: &str) -> Option<Vec<u8>> {
 }
 
 /// The bytes and inodes used under a directory. Does not follow symlinks.
-pub fn size(folder: &Path) -> (u64, u64) {
+pub fn size(directory: &Path) -> (u64, u64) {
     let mut total = (0, 0);
-    let mut left = vec![folder.to_owned()];
-    while let Some(folder) = left.pop() {
-        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+    let mut left = vec![directory.to_owned()];
+    while let Some(directory) = left.pop() {
+        for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
             let Ok(metadata) = entry.metadata() else { continue };
             total = (total.0 + metadata.blocks() * 512, total.1 + 1);
             if metadata.is_dir() {
@@ -87,12 +87,12 @@ mod tests {
 
     #[test]
     fn size_counts_bytes_and_inodes_recursively() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("a")).unwrap();
-        fs::write(folder.path().join("a/b"), vec![1; 10_000]).unwrap();
-        let (bytes, inodes) = size(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("a")).unwrap();
+        fs::write(directory.path().join("a/b"), vec![1; 10_000]).unwrap();
+        let (bytes, inodes) = size(directory.path());
         assert!(bytes >= 10_000, "{bytes}");
         assert_eq!(inodes, 2);
-        assert_eq!(size(&folder.path().join("none")), (0, 0));
+        assert_eq!(size(&directory.path().join("none")), (0, 0));
     }
 }

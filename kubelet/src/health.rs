@@ -130,8 +130,8 @@ impl NodeHealth {
 
     /// Waits up to `deadline` for the current state to be reported to the API server.
     pub async fn until_reported(&self, deadline: Duration) {
-        let mut told = self.reported.subscribe();
-        let knows = told.wait_for(|told| *told == *self.now.borrow());
+        let mut receiver = self.reported.subscribe();
+        let knows = receiver.wait_for(|receiver| *receiver == *self.now.borrow());
         // Proceed on timeout: the API server may be unreachable.
         let _ = tokio::time::timeout(deadline, knows).await;
     }

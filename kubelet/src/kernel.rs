@@ -29,10 +29,10 @@ pub fn configure(is_protected: bool) -> Result<(), String> {
     if is_protected || has_machine() { apply("/proc/sys".as_ref(), is_protected) } else { Ok(()) }
 }
 
-fn apply(folder: &Path, is_protected: bool) -> Result<(), String> {
+fn apply(directory: &Path, is_protected: bool) -> Result<(), String> {
     let mut wrong = Vec::new();
     for (name, wanted) in SETTINGS {
-        let file = folder.join(name);
+        let file = directory.join(name);
         let found = match fs::read_to_string(&file) {
             Ok(found) if found.trim() == wanted => continue,
             Ok(found) => found.trim().to_owned(),
@@ -54,16 +54,16 @@ mod tests {
 
     #[test]
     fn sysctls_are_set_or_only_validated_when_protected() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = |name: &str| folder.path().join(name);
+        let directory = tempfile::tempdir().unwrap();
+        let file = |name: &str| directory.path().join(name);
         for (name, wanted) in SETTINGS {
             fs::create_dir_all(file(name).parent().unwrap()).unwrap();
             fs::write(file(name), format!("{wanted}\n")).unwrap();
         }
         fs::write(file("vm/overcommit_memory"), "0\n").unwrap();
-        let told = "invalid kernel flag: vm/overcommit_memory, expected value: 1, actual value: 0";
-        assert_eq!(apply(folder.path(), true).unwrap_err(), told);
-        apply(folder.path(), false).unwrap();
-        assert_eq!(apply(folder.path(), true), Ok(()));
+        let expected = "invalid kernel flag: vm/overcommit_memory, expected value: 1, actual value: 0";
+        assert_eq!(apply(directory.path(), true).unwrap_err(), expected);
+        apply(directory.path(), false).unwrap();
+        assert_eq!(apply(directory.path(), true), Ok(()));
     }
 }

@@ -62,8 +62,8 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     let make =
         |path: &std::path::PathBuf| std::fs::create_dir_all(path).map_err(|source| Error::Folder { path: path.clone(), source });
     // Pod manifests mount these directories and require them to exist.
-    for folder in ["pods", "plugins", plugins::FOLDER, device_plugins::FOLDER, pod_resources::FOLDER] {
-        make(&options.root.join(folder))?;
+    for directory in ["pods", "plugins", plugins::FOLDER, device_plugins::FOLDER, pod_resources::FOLDER] {
+        make(&options.root.join(directory))?;
     }
     make(&options.logs)?;
     // The root directory holds pods' Secrets.

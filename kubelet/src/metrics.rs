@@ -148,10 +148,10 @@ pub fn register(registry: &mut Registry) {
     registry.register("credential_provider_plugin_duration", "Duration of credential provider calls", PROVIDER_SECONDS.clone());
     registry.register("credential_provider_plugin_errors", "Number of credential provider errors", PROVIDER_ERRORS.clone());
     registry.register("evictions", "Number of pod evictions", EVICTIONS.clone());
-    let asked = "Number of requests to the PodResources API";
-    registry.register("pod_resources_endpoint_requests", asked, POD_RESOURCES_REQUESTS.clone());
+    let help = "Number of requests to the PodResources API";
+    registry.register("pod_resources_endpoint_requests", help, POD_RESOURCES_REQUESTS.clone());
     for (name, calls) in EXPORTERS_CALLS.iter() {
-        registry.register(format!("pod_resources_endpoint_{name}"), asked, calls.clone());
+        registry.register(format!("pod_resources_endpoint_{name}"), help, calls.clone());
     }
 }
 

@@ -66,14 +66,14 @@ impl Known {
 
 /// Discovers and registers plugins under the kubelet root until cancelled.
 pub async fn run(root: &Path, hosts: Vec<Arc<dyn PluginHandler>>, cancel: CancellationToken) {
-    let folder = root.join(FOLDER);
+    let directory = root.join(FOLDER);
     let look = async {
         let mut known: BTreeMap<PathBuf, Known> = BTreeMap::new();
         let mut period = tokio::time::interval(PERIOD);
         period.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             period.tick().await;
-            let sockets = sockets(&folder);
+            let sockets = sockets(&directory);
             let gone: Vec<PathBuf> = known.keys().filter(|path| !sockets.contains_key(*path)).cloned().collect();
             for path in gone {
                 if let Some(taken) = known.remove(&path).and_then(|known| known.taken) {
@@ -81,14 +81,14 @@ pub async fn run(root: &Path, hosts: Vec<Arc<dyn PluginHandler>>, cancel: Cancel
                 }
             }
             let due = sockets.into_iter().filter(|(path, identity)| known.get(path).is_none_or(|known| known.is_due(*identity)));
-            let asked = due.map(|(path, identity)| {
+            let calls = due.map(|(path, identity)| {
                 let before = known.get(&path).filter(|known| known.identity == identity).and_then(|known| known.again);
                 let hosts = &hosts;
                 async move { (register(hosts, &path).await, path, identity, before) }
             });
-            for ((taken, is_told), path, identity, before) in futures::future::join_all(asked).await {
+            for ((taken, is_reported), path, identity, before) in futures::future::join_all(calls).await {
                 let wait = before.map_or(RETRY.0, |(_, wait)| (wait * 2).min(RETRY.1));
-                let again = (!is_told).then(|| (Instant::now() + wait, wait));
+                let again = (!is_reported).then(|| (Instant::now() + wait, wait));
                 let earlier = known.remove(&path).filter(|known| known.identity == identity);
                 let taken = taken.or_else(|| earlier.and_then(|known| known.taken));
                 known.insert(path, Known { identity, taken, again });
@@ -102,9 +102,9 @@ pub async fn run(root: &Path, hosts: Vec<Arc<dyn PluginHandler>>, cancel: Cancel
 }
 
 /// Lists the sockets in the directory and its immediate subdirectories.
-fn sockets(folder: &Path) -> Sockets {
-    let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let all = entries(folder).flat_map(|path| if path.is_dir() { entries(&path).collect() } else { vec![path] });
+fn sockets(directory: &Path) -> Sockets {
+    let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    let all = entries(directory).flat_map(|path| if path.is_dir() { entries(&path).collect() } else { vec![path] });
     let identity = |path: &Path| {
         let metadata = fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_socket())?;
         Some((metadata.ino(), metadata.ctime_nsec() + metadata.ctime() * 1_000_000_000))
@@ -131,8 +131,8 @@ async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> (Option<Re
     };
     let error = taken.as_ref().err().cloned().unwrap_or_default();
     let status = RegistrationStatus { plugin_registered: taken.is_ok(), error: error.clone() };
-    let told = plugin::within(DEADLINE, client.notify_registration_status(status)).await;
-    if let Err(status) = &told {
+    let response = plugin::within(DEADLINE, client.notify_registration_status(status)).await;
+    if let Err(status) = &response {
         tracing::debug!(
             plugin = info.name,
             error = plugin::error_message(status),
@@ -142,7 +142,7 @@ async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> (Option<Re
     match taken {
         Ok(host) => {
             tracing::info!(r#type = info.r#type, plugin = info.name, "a plugin has registered");
-            (Some(Registered { host, endpoint: endpoint.to_owned(), name: info.name }), told.is_ok())
+            (Some(Registered { host, endpoint: endpoint.to_owned(), name: info.name }), response.is_ok())
         }
         Err(_) => {
             tracing::warn!(plugin = info.name, error, "a plugin cannot register");
@@ -200,27 +200,27 @@ mod tests {
 
     #[tokio::test]
     async fn failed_registration_notification_is_flagged_for_retry() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let hosts: Vec<Arc<dyn PluginHandler>> = vec![Arc::new(Anyone)];
         for is_deaf in [false, true] {
-            let socket = folder.path().join(is_deaf.to_string());
+            let socket = directory.path().join(is_deaf.to_string());
             testing::serve(&socket, Server::builder().add_service(RegistrationServer::new(Plugin { is_deaf })));
-            let (taken, is_told) = register(&hosts, &socket).await;
-            assert_eq!((taken.is_some(), is_told), (true, !is_deaf));
+            let (taken, is_reported) = register(&hosts, &socket).await;
+            assert_eq!((taken.is_some(), is_reported), (true, !is_deaf));
         }
     }
 
     #[test]
     fn scan_finds_only_sockets_and_detects_recreated_ones() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("file"), "").unwrap();
-        fs::create_dir(folder.path().join("below")).unwrap();
-        let at = folder.path().join("below/a.sock");
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("file"), "").unwrap();
+        fs::create_dir(directory.path().join("below")).unwrap();
+        let at = directory.path().join("below/a.sock");
         let _first = std::os::unix::net::UnixListener::bind(&at).unwrap();
-        let before = sockets(folder.path());
+        let before = sockets(directory.path());
         assert_eq!(before.keys().collect::<Vec<_>>(), [&at]);
-        fs::rename(&at, folder.path().join("b.sock")).unwrap();
+        fs::rename(&at, directory.path().join("b.sock")).unwrap();
         let _second = std::os::unix::net::UnixListener::bind(&at).unwrap();
-        assert_ne!(before[&at], sockets(folder.path())[&at]);
+        assert_ne!(before[&at], sockets(directory.path())[&at]);
     }
 }

@@ -14,32 +14,32 @@ use nix::mount::{MsFlags, mount};
 /// The default `--root-dir` of Kubernetes' kubelet.
 pub const DEFAULT_PATH: &str = "/var/lib/kubelet";
 
-/// Bind-mounts `folder` at `DEFAULT_PATH` and returns the path to use. Falls back to `folder` if the mount point is in use or the mount
+/// Bind-mounts `dir` at `DEFAULT_PATH` and returns the path to use. Falls back to `dir` if the mount point is in use or the mount
 /// fails.
 #[must_use]
-pub fn mount_at_default_path(folder: &Path) -> PathBuf {
-    match bind(folder, Path::new(DEFAULT_PATH)) {
+pub fn mount_at_default_path(dir: &Path) -> PathBuf {
+    match bind(dir, Path::new(DEFAULT_PATH)) {
         Ok(()) => DEFAULT_PATH.into(),
         Err(error) => {
             tracing::warn!(
-                %error, directory = %folder.display(),
+                %error, directory = %dir.display(),
                 "cannot mount the kubelet's directory at {DEFAULT_PATH}; configure CSI drivers with its real path"
             );
-            folder.to_owned()
+            dir.to_owned()
         }
     }
 }
 
-fn bind(folder: &Path, place: &Path) -> io::Result<()> {
-    fs::create_dir_all(folder)?;
+fn bind(directory: &Path, place: &Path) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
     fs::create_dir_all(place)?;
     let identity = |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
     let nothing = None::<&str>;
-    if identity(folder)? != identity(place)? {
+    if identity(directory)? != identity(place)? {
         if fs::read_dir(place)?.next().is_some() {
             return Err(io::Error::other("the mount point is not empty"));
         }
-        mount(Some(folder), place, nothing, MsFlags::MS_BIND | MsFlags::MS_REC, nothing)?;
+        mount(Some(directory), place, nothing, MsFlags::MS_BIND | MsFlags::MS_REC, nothing)?;
         // Keep submounts from propagating back to the source directory. Do this only on the first mount: running drivers share
         // this mount with the node, and their mounts must still propagate after a kubelet restart.
         mount(nothing, place, nothing, MsFlags::MS_PRIVATE | MsFlags::MS_REC, nothing)?;
@@ -63,16 +63,16 @@ mod tests {
             unshare(CloneFlags::CLONE_NEWNS).unwrap();
             mount(None::<&str>, "/", None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>).unwrap();
             let root = tempfile::tempdir().unwrap();
-            let [folder, place] = ["folder", "place"].map(|name| root.path().join(name));
-            bind(&folder, &place).unwrap();
-            fs::write(folder.join("file"), "").unwrap();
+            let [directory, place] = ["folder", "place"].map(|name| root.path().join(name));
+            bind(&directory, &place).unwrap();
+            fs::write(directory.join("file"), "").unwrap();
             assert!(place.join("file").exists());
             // A driver's container mounts the directory and keeps running across a kubelet restart.
             let driver = root.path().join("driver");
             fs::create_dir_all(place.join("volume")).unwrap();
             fs::create_dir(&driver).unwrap();
             mount(Some(&place), &driver, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
-            bind(&folder, &place).unwrap();
+            bind(&directory, &place).unwrap();
             mount(Some("tmpfs"), &driver.join("volume"), Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
             fs::write(driver.join("volume/file"), "").unwrap();
             assert!(place.join("volume/file").exists(), "the driver's mount did not propagate to the node");

@@ -36,13 +36,13 @@ struct Level {
 }
 
 impl Level {
-    fn new(folder: &OwnedFd) -> io::Result<Self> {
-        Ok(Self { identity: identity(folder)?, left: Vec::new(), next: Some(0) })
+    fn new(directory: &OwnedFd) -> io::Result<Self> {
+        Ok(Self { identity: identity(directory)?, left: Vec::new(), next: Some(0) })
     }
 
     /// Reads from the offset `from`, visiting files and buffering up to `BATCH` subdirectories.
-    fn read(&mut self, folder: &OwnedFd, from: i64, visit: &mut Visit<'_>) -> io::Result<()> {
-        let mut entries = Dir::read_from(folder)?;
+    fn read(&mut self, directory: &OwnedFd, from: i64, visit: &mut Visit<'_>) -> io::Result<()> {
+        let mut entries = Dir::read_from(directory)?;
         entries.seek(from)?;
         self.next = None;
         while let Some(entry) = entries.read() {
@@ -51,8 +51,8 @@ impl Level {
             if name == c"." || name == c".." {
                 continue;
             }
-            if !is_directory(folder, &entry) {
-                visit(folder.as_fd(), name, false)?;
+            if !is_directory(directory, &entry) {
+                visit(directory.as_fd(), name, false)?;
                 continue;
             }
             self.left.push(name.to_owned());
@@ -70,8 +70,8 @@ impl Level {
 type Visit<'a> = dyn FnMut(BorrowedFd<'_>, &CStr, bool) -> io::Result<()> + 'a;
 
 /// Visits everything under a directory in post-order.
-pub fn below(folder: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
-    let mut here = openat(CWD, folder, FOLDER, Mode::empty())?;
+pub fn below(directory: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
+    let mut here = openat(CWD, directory, FOLDER, Mode::empty())?;
     let mut levels = vec![Level::new(&here)?];
     while let Some(level) = levels.last_mut() {
         if let (true, Some(from)) = (level.left.is_empty(), level.next) {
@@ -105,15 +105,15 @@ pub fn below(folder: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
 }
 
 /// Removes a directory recursively. Fails if it contains a mount, and succeeds if it does not exist.
-pub fn remove(folder: &Path) -> io::Result<()> {
+pub fn remove(directory: &Path) -> io::Result<()> {
     let gone = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    let mut visit = |folder: BorrowedFd<'_>, name: &CStr, is_folder: bool| {
-        let flags = if is_folder { AtFlags::REMOVEDIR } else { AtFlags::empty() };
-        let removed = match unlinkat(folder, name, flags) {
-            Err(Errno::PERM) if clear_immutable_flags(folder, name).is_ok() => unlinkat(folder, name, flags),
+    let mut visit = |directory: BorrowedFd<'_>, name: &CStr, is_directory: bool| {
+        let flags = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+        let removed = match unlinkat(directory, name, flags) {
+            Err(Errno::PERM) if clear_immutable_flags(directory, name).is_ok() => unlinkat(directory, name, flags),
             done => done,
         };
         match removed {
@@ -122,41 +122,41 @@ pub fn remove(folder: &Path) -> io::Result<()> {
         }
     };
     for _ in 1..ROUNDS_MAX {
-        gone(below(folder, &mut visit))?;
-        match fs::remove_dir(folder) {
+        gone(below(directory, &mut visit))?;
+        match fs::remove_dir(directory) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
             done => return gone(done),
         }
     }
-    gone(fs::remove_dir(folder))
+    gone(fs::remove_dir(directory))
 }
 
 /// Clears the immutable and append-only flags of a file and its parent. A privileged container can set them, and they block
 /// removal even by root.
-fn clear_immutable_flags(folder: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
+fn clear_immutable_flags(directory: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
     let unmark = |file: BorrowedFd<'_>| -> io::Result<()> {
         let marks = ioctl_getflags(file)?;
         Ok(ioctl_setflags(file, marks - (IFlags::IMMUTABLE | IFlags::APPEND))?)
     };
-    unmark(folder)?;
-    let kind = FileType::from_raw_mode(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW)?.st_mode);
+    unmark(directory)?;
+    let kind = FileType::from_raw_mode(statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?.st_mode);
     // Opening a device may have side effects.
     if matches!(kind, FileType::RegularFile | FileType::Directory) {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        unmark(openat(folder, name, flags, Mode::empty())?.as_fd())?;
+        unmark(openat(directory, name, flags, Mode::empty())?.as_fd())?;
     }
     Ok(())
 }
 
-fn identity(folder: &OwnedFd) -> io::Result<(u64, u64)> {
-    let stat = fstat(folder)?;
+fn identity(directory: &OwnedFd) -> io::Result<(u64, u64)> {
+    let stat = fstat(directory)?;
     Ok((stat.st_dev, stat.st_ino))
 }
 
-fn is_directory(folder: &OwnedFd, entry: &DirEntry) -> bool {
+fn is_directory(directory: &OwnedFd, entry: &DirEntry) -> bool {
     match entry.file_type() {
         // Not every file system fills in `d_type`.
-        FileType::Unknown => statat(folder, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
+        FileType::Unknown => statat(directory, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
             .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Directory),
         kind => kind == FileType::Directory,
     }
@@ -174,15 +174,15 @@ mod tests {
     #[test]
     fn remove_deletes_tree_without_following_symlinks() {
         let place = tempfile::tempdir().unwrap();
-        let folder = place.path().join("folder");
-        fs::create_dir_all(folder.join("a/b")).unwrap();
-        fs::write(folder.join("a/b/file"), "").unwrap();
+        let directory = place.path().join("folder");
+        fs::create_dir_all(directory.join("a/b")).unwrap();
+        fs::write(directory.join("a/b/file"), "").unwrap();
         fs::write(place.path().join("other"), "").unwrap();
-        symlink(place.path(), folder.join("a/link")).unwrap();
+        symlink(place.path(), directory.join("a/link")).unwrap();
         // More than one batch.
-        (0..BATCH * 2 + 10).for_each(|number| fs::create_dir(folder.join(number.to_string())).unwrap());
-        remove(&folder).unwrap();
-        remove(&folder).unwrap();
+        (0..BATCH * 2 + 10).for_each(|number| fs::create_dir(directory.join(number.to_string())).unwrap());
+        remove(&directory).unwrap();
+        remove(&directory).unwrap();
         let left: Vec<_> = fs::read_dir(place.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(left, ["other"]);
     }
@@ -191,30 +191,30 @@ mod tests {
     #[ignore = "needs root"]
     fn remove_deletes_immutable_and_append_only_entries() {
         let place = tempfile::tempdir().unwrap();
-        let folder = place.path().join("folder");
-        fs::create_dir_all(folder.join("a")).unwrap();
-        fs::write(folder.join("a/file"), "").unwrap();
+        let directory = place.path().join("folder");
+        fs::create_dir_all(directory.join("a")).unwrap();
+        fs::write(directory.join("a/file"), "").unwrap();
         for (path, mark) in [("a/file", IFlags::APPEND), ("a", IFlags::IMMUTABLE)] {
-            ioctl_setflags(fs::File::open(folder.join(path)).unwrap(), mark).unwrap();
+            ioctl_setflags(fs::File::open(directory.join(path)).unwrap(), mark).unwrap();
         }
-        assert!(fs::remove_file(folder.join("a/file")).is_err());
-        remove(&folder).unwrap();
-        assert!(!folder.exists());
+        assert!(fs::remove_file(directory.join("a/file")).is_err());
+        remove(&directory).unwrap();
+        assert!(!directory.exists());
     }
 
     /// The depth would overflow the thread's stack in a recursive walk, and exceeds the usual open file limit.
     #[test]
     fn remove_handles_deeply_nested_directories() {
         let place = tempfile::tempdir().unwrap();
-        let folder = place.path().join("folder");
-        fs::create_dir(&folder).unwrap();
-        let mut at = openat(CWD, &folder, FOLDER, Mode::empty()).unwrap();
+        let directory = place.path().join("folder");
+        fs::create_dir(&directory).unwrap();
+        let mut at = openat(CWD, &directory, FOLDER, Mode::empty()).unwrap();
         for _ in 0..3000 {
             mkdirat(&at, "a", Mode::RWXU).unwrap();
             at = openat(&at, "a", FOLDER, Mode::empty()).unwrap();
         }
         drop(at);
-        let removed = std::thread::Builder::new().stack_size(64 << 10).spawn(move || remove(&folder)).unwrap().join();
+        let removed = std::thread::Builder::new().stack_size(64 << 10).spawn(move || remove(&directory)).unwrap().join();
         removed.unwrap().unwrap();
         assert_eq!(fs::read_dir(place.path()).unwrap().count(), 0);
     }

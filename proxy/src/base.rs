@@ -123,7 +123,7 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
            chain postrouting {{\n\
              type nat hook postrouting priority srcnat; policy accept;\n\
              meta mark & {MASQUERADE} == {MASQUERADE} meta mark set meta mark xor {MASQUERADE} {MASQUERADE_STATEMENT}\n\
-             {ip} saddr . {ip} daddr @hairpins ct status dnat {HIDE}\n\
+             {ip} saddr . {ip} daddr @hairpins ct status dnat {MASQUERADE_STATEMENT}\n\
              {way_out}\n\
            }}\n\
            chain reject_all {{\n\

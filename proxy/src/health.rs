@@ -76,8 +76,8 @@ impl Ports {
             match TcpListener::bind(SocketAddr::from((self.address, *port))).await {
                 Ok(listener) => {
                     let (check, cancel) = (Arc::new(RwLock::new(check.clone())), CancellationToken::new());
-                    let (asked, status) = (Arc::clone(&check), Arc::clone(&self.status));
-                    let on_health = move |_: &str| answer(&asked.read(), status.keeps_up(Timestamp::now()));
+                    let (shared, status) = (Arc::clone(&check), Arc::clone(&self.status));
+                    let on_health = move |_: &str| answer(&shared.read(), status.keeps_up(Timestamp::now()));
                     tokio::spawn(http::serve(listener, on_health, cancel.clone()));
                     self.open.insert(*port, (check, cancel));
                 }

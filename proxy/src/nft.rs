@@ -68,16 +68,16 @@ impl Checks {
     }
 }
 
-/// Waits until `news` is notified or a check finds missing or outdated tables, and returns the names of these tables. Tables go
+/// Waits until `notify` is notified or a check finds missing or outdated tables, and returns the names of these tables. Tables go
 /// missing when the whole ruleset is flushed, as distribution firewalls do at startup. `chain` names a chain that normally
 /// contains a rule in each table, so that a table that was only emptied is detected too.
-pub async fn wait(news: &Notify, tables: Vec<Expected>, chain: &str, checks: &mut Checks) -> Vec<String> {
+pub async fn wait(notify: &Notify, tables: Vec<Expected>, chain: &str, checks: &mut Checks) -> Vec<String> {
     while !tables.is_empty() {
         tokio::select! {
             biased;
             _ = checks.timer.tick() => {}
             Ok(()) = checks.flushes.changed() => {}
-            () = news.notified() => return Vec::new(),
+            () = notify.notified() => return Vec::new(),
         }
         let mut lost = Vec::new();
         for (table, generation) in &tables {
@@ -92,7 +92,7 @@ pub async fn wait(news: &Notify, tables: Vec<Expected>, chain: &str, checks: &mu
             return lost;
         }
     }
-    news.notified().await;
+    notify.notified().await;
     Vec::new()
 }
 
@@ -113,7 +113,7 @@ async fn has_rules(table: &str, chain: &str) -> Result<bool, Error> {
             let mut first_words = listing.lines().filter_map(|line| line.split_whitespace().next());
             Ok(first_words.any(|word| !matches!(word, "table" | "chain" | "type" | "}")))
         }
-        Err(Error::Rules(said)) if said.contains(NOT_FOUND_MESSAGE) => Ok(false),
+        Err(Error::Rules(message)) if message.contains(NOT_FOUND_MESSAGE) => Ok(false),
         Err(error) => Err(error),
     }
 }

@@ -79,15 +79,15 @@ pub struct Proxier {
 impl Proxier {
     /// Starts the reflectors, which populate `index`.
     pub fn start(options: &Options, index: Arc<RwLock<Index>>, status: Arc<Status>, cancel: &CancellationToken) -> Self {
-        let news = Arc::new(PendingChanges { status, ..PendingChanges::default() });
+        let changes = Arc::new(PendingChanges { status, ..PendingChanges::default() });
         let (all, file) = (ReflectorOptions::default(), |name| options.checkpoints.join(name));
         // The DNS server reads the index too.
         let watches = options.proxies_services || options.serves_dns;
-        let (known, said) = (Arc::clone(&index), Arc::clone(&news));
+        let (known, shared_changes) = (Arc::clone(&index), Arc::clone(&changes));
         let on_service = move |change: &Change<Service>| {
             let key = (change.key.namespace.clone(), change.key.name.clone());
             known.write().set_service(&key, change.new.clone());
-            said.of([key]);
+            shared_changes.of([key]);
         };
         let services = if watches {
             Reflector::start_with_checkpoint(
@@ -101,10 +101,10 @@ impl Proxier {
         } else {
             Reflector::fixed([])
         };
-        let (known, said) = (Arc::clone(&index), Arc::clone(&news));
+        let (known, shared_changes) = (Arc::clone(&index), Arc::clone(&changes));
         let on_slice = move |change: &Change<Slice>| {
             let keys = known.write().set_slice(&change.key.name, change.old.as_deref(), change.new.clone());
-            said.of(keys);
+            shared_changes.of(keys);
         };
         let slices = if watches {
             Reflector::start_with_checkpoint(
@@ -120,22 +120,22 @@ impl Proxier {
         };
         let own =
             ReflectorOptions { field_selector: format!("metadata.name={}", options.node_name), ..ReflectorOptions::default() };
-        let (known, said) = (Arc::clone(&index), Arc::clone(&news));
+        let (known, shared_changes) = (Arc::clone(&index), Arc::clone(&changes));
         let on_node = move |change: &Change<Node>| {
-            said.status.set_eligible(change.new.as_ref().is_some_and(|node| node.is_eligible()));
+            shared_changes.status.set_eligible(change.new.as_ref().is_some_and(|node| node.is_eligible()));
             let inputs = |node: &Option<Arc<Node>>| {
                 node.as_ref().map(|node| (node.zone().to_owned(), node.status.clone())).unwrap_or_default()
             };
             if inputs(&change.old) != inputs(&change.new) {
                 let keys: Vec<Key> = known.read().keys().cloned().collect();
-                said.of(keys);
+                shared_changes.of(keys);
             }
         };
         let node =
             Reflector::start_with_checkpoint(options.client.clone(), NODES, own, file("node.json"), on_node, cancel.clone());
         Self {
             index,
-            pending: news,
+            pending: changes,
             services,
             slices,
             node,
@@ -251,9 +251,9 @@ impl Proxier {
                 .filter(|table| table.applied)
                 .map(|table| (base::table(table.family), Some(table.generation)))
                 .collect();
-            let news = nft::wait(&self.pending.notify, held, base::NEVER_EMPTY, &mut looks);
+            let wakeup = nft::wait(&self.pending.notify, held, base::NEVER_EMPTY, &mut looks);
             // No event signals that a busy port has been released, so wake up on a timeout to retry it.
-            let lost = if are_open { news.await } else { tokio::time::timeout(2 * period, news).await.unwrap_or_default() };
+            let lost = if are_open { wakeup.await } else { tokio::time::timeout(2 * period, wakeup).await.unwrap_or_default() };
             for table in tables.iter_mut().filter(|table| lost.contains(&base::table(table.family))) {
                 table.applied = false;
             }
@@ -295,9 +295,9 @@ impl Proxier {
         let pod_cidr = table.family.network_in(&self.pod_cidr);
         // An unused IP family needs no table.
         let needed = table.applied || !pod_cidr.is_empty() || table.family == Family::V4 || !table.state.is_empty();
-        let anew = needed && !table.applied;
-        let script = if anew { table.state.whole(&self.base(family, pod_cidr)) } else { script };
-        let clients = if anew { table.clients().await } else { String::new() };
+        let rebuild = needed && !table.applied;
+        let script = if rebuild { table.state.whole(&self.base(family, pod_cidr)) } else { script };
+        let clients = if rebuild { table.clients().await } else { String::new() };
         if !needed {
             self.failures.clear(Part::Services(family));
             self.failures.clear(Part::Base(family));
@@ -306,14 +306,14 @@ impl Proxier {
             if let Err(error) = self.failures.record(Part::Services(family), nft::apply(&script).await) {
                 tracing::warn!(%error, "the kernel rejected the Service rules; rebuilding all of them");
                 table.applied = false;
-                if anew {
+                if rebuild {
                     drop(self.failures.record(Part::Base(family), table.leave_out_rejected(&self.base(family, pod_cidr)).await));
                 }
                 return false;
             }
             self.failures.clear(Part::Base(family));
             table.applied = true;
-            if anew {
+            if rebuild {
                 conntrack::settings::set();
             }
             // Use a separate transaction, so that a failure to restore session affinity does not block the rules.

@@ -132,18 +132,18 @@ fn response(code: StatusCode, media: &'static str, text: String) -> Answer {
 
 /// Serves health checks on `address` and metrics on localhost until `cancel` fires. If a port is in use, it only logs a warning.
 pub async fn serve(address: IpAddr, status: &Arc<Status>, cancel: &CancellationToken) {
-    let (asked, registry) = (Arc::clone(status), status.registry());
+    let (shared, registry) = (Arc::clone(status), status.registry());
     let on_health = move |path: &str| match path {
-        "/healthz" | "/livez" => health(*asked.state.lock(), path, Timestamp::now()),
+        "/healthz" | "/livez" => health(*shared.state.lock(), path, Timestamp::now()),
         _ => response(StatusCode::NOT_FOUND, "text/plain", String::new()),
     };
-    let on_figures = move |path: &str| match path {
+    let on_stats = move |path: &str| match path {
         "/healthz" => response(StatusCode::OK, "text/plain", "ok".to_owned()),
         "/proxyMode" => response(StatusCode::OK, "text/plain", "nftables".to_owned()),
         path => http::metrics(path, &registry),
     };
     open((address, HEALTH_PORT).into(), on_health, cancel).await;
-    open((Ipv4Addr::LOCALHOST, METRICS_PORT).into(), on_figures, cancel).await;
+    open((Ipv4Addr::LOCALHOST, METRICS_PORT).into(), on_stats, cancel).await;
 }
 
 /// Serves the kubelet's `/healthz` liveness endpoint on localhost, as in Kubernetes.

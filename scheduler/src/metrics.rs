@@ -160,11 +160,11 @@ pub(crate) fn set_refusing(counts: BTreeMap<(&'static str, String), i64>) {
         UNSCHEDULABLE_PODS.get_or_create(&labels).set(count);
         now.push(labels);
     }
-    let mut told = EXPORTED_LABELS.lock();
-    for gone in told.iter().filter(|labels| !now.contains(labels)) {
+    let mut exported = EXPORTED_LABELS.lock();
+    for gone in exported.iter().filter(|labels| !now.contains(labels)) {
         UNSCHEDULABLE_PODS.remove(gone);
     }
-    *told = now;
+    *exported = now;
 }
 
 pub(crate) fn count_incoming(queue: &'static str, event: &'static str) {

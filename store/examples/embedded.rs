@@ -8,9 +8,9 @@ use kontiki_store::{Options, Service};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
-    let mut options = Options::new("a", folder.path().to_owned(), any_port, any_port);
+    let mut options = Options::new("a", directory.path().to_owned(), any_port, any_port);
     options.initial_cluster = vec![("a".to_owned(), "http://127.0.0.1:1".to_owned())];
     let store = Service::start(options).await?;
     let mut watch = store.watch(pb::WatchCreateRequest { key: "greeting".into(), ..Default::default() }).await?;

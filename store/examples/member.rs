@@ -21,7 +21,8 @@ async fn main() -> anyhow::Result<()> {
         options.initial_cluster.push((name.to_owned(), url.to_owned()));
     }
     let tls = std::env::var("TLS_DIR").ok().map(PathBuf::from);
-    let tls = tls.map(|folder| TlsFiles::mutual(folder.join("cert.pem"), folder.join("key.pem"), folder.join("ca.pem")));
+    let tls =
+        tls.map(|directory| TlsFiles::mutual(directory.join("cert.pem"), directory.join("key.pem"), directory.join("ca.pem")));
     let scheme = if tls.is_some() { "https" } else { "http" };
     options.advertise_client_urls = vec![format!("{scheme}://127.0.0.1:{client}")];
     if let Some(tls) = tls {

@@ -245,15 +245,15 @@ mod tests {
             }
             tokio::task::yield_now().await;
         });
-        let mut said = [0; 64];
+        let mut received = [0; 64];
         tokio::join!(poll_fn(|context| gathering.poll_turn(writing.as_mut(), context)), async {
-            let length = theirs.read(&mut said).await.unwrap();
-            assert_eq!(&said[..length], b"frame frame frame ");
+            let length = theirs.read(&mut received).await.unwrap();
+            assert_eq!(&received[..length], b"frame frame frame ");
         });
         // An upgraded connection is written outside any turn.
         gathering.clone().write_all(b"raw").await.unwrap();
-        let length = theirs.read(&mut said).await.unwrap();
-        assert_eq!(&said[..length], b"raw");
+        let length = theirs.read(&mut received).await.unwrap();
+        assert_eq!(&received[..length], b"raw");
     }
 
     #[test]

@@ -82,10 +82,10 @@ mod tests {
     #[test]
     fn make_creates_parents_and_is_idempotent() {
         let root = tempfile::tempdir().unwrap();
-        let folder = root.path().join("a/b/c");
-        make(&folder).unwrap();
-        make(&folder).unwrap();
-        assert_eq!(fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700);
+        let directory = root.path().join("a/b/c");
+        make(&directory).unwrap();
+        make(&directory).unwrap();
+        assert_eq!(fs::metadata(&directory).unwrap().permissions().mode() & 0o777, 0o700);
     }
 
     #[test]

@@ -411,10 +411,10 @@ mod tests {
     #[test]
     fn codes_and_messages_match_etcd() {
         // `MemberRemoved` is sent only between members.
-        let told: Vec<Status> =
+        let statuses: Vec<Status> =
             Error::NAMED.into_iter().filter(|error| *error != Error::MemberRemoved).map(Status::from).collect();
-        assert_eq!(told.len(), OF_ETCD.len());
-        for (status, expected) in told.iter().zip(OF_ETCD) {
+        assert_eq!(statuses.len(), OF_ETCD.len());
+        for (status, expected) in statuses.iter().zip(OF_ETCD) {
             assert_eq!((status.code(), status.message()), expected);
         }
     }

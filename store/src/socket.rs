@@ -299,8 +299,8 @@ mod tests {
 
     #[tokio::test]
     async fn socket_file_is_removed_when_listener_is_dropped() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("s");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("s");
         let listener = Bound::to(&Address::File(path.clone())).await.unwrap().listen().unwrap();
         assert_eq!(listener.address().unwrap(), Address::File(path.clone()));
         assert!(matches!(refusal(&path).await, BindError::Taken));
@@ -310,8 +310,8 @@ mod tests {
 
     #[tokio::test]
     async fn stale_socket_is_removed_and_other_files_are_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("s");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("s");
         // The standard library leaves the file behind, like a killed process.
         drop(StdUnixListener::bind(&path).unwrap());
         assert!(path.exists());
@@ -323,11 +323,11 @@ mod tests {
         assert!(path.exists());
         drop(other);
 
-        let text = folder.path().join("text");
+        let text = directory.path().join("text");
         std::fs::write(&text, "precious").unwrap();
         assert!(matches!(refusal(&text).await, BindError::NoSocket));
         assert_eq!(std::fs::read_to_string(&text).unwrap(), "precious");
-        assert!(matches!(refusal(&folder.path().join("none/s")).await, BindError::File(_)));
-        assert!(matches!(refusal(&folder.path().join("s".repeat(PATH_BYTES_MAX))).await, BindError::TooLong));
+        assert!(matches!(refusal(&directory.path().join("none/s")).await, BindError::File(_)));
+        assert!(matches!(refusal(&directory.path().join("s".repeat(PATH_BYTES_MAX))).await, BindError::TooLong));
     }
 }

@@ -81,8 +81,8 @@ async fn watches(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_watchers_use_bounded_memory_and_do_not_block_others() {
     let _alone = ALONE.lock().await;
-    let folder = tempfile::tempdir().unwrap();
-    let handle = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let handle = member(&directory).await;
     // Exceed the in-memory history, so that watches from old revisions are served from disk.
     write(&handle, 6000).await;
     let last = handle.revision();
@@ -125,8 +125,8 @@ async fn stalled_watchers_use_bounded_memory_and_do_not_block_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_leases_use_bounded_memory_and_only_short_ones_expire() {
     let _alone = ALONE.lock().await;
-    let folder = tempfile::tempdir().unwrap();
-    let handle = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let handle = member(&directory).await;
     let channel = channel(&handle).await;
     let client = LeaseClient::new(channel.clone());
     let before = heap::begin();
@@ -189,8 +189,8 @@ async fn a_lease_does_not_keep_the_values_of_its_keys_in_memory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_values_do_not_stay_in_memory() {
     let _alone = ALONE.lock().await;
-    let folder = tempfile::tempdir().unwrap();
-    let handle = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let handle = member(&directory).await;
     let before = heap::begin();
     for number in 0..40 {
         handle.put(put(format!("k{number}"), vec![b'v'; 1_500_000])).await.unwrap();
@@ -199,12 +199,12 @@ async fn large_values_do_not_stay_in_memory() {
     assert!(more < VALUES_BYTES_MAX, "{} KiB more", more >> 10);
 }
 
-async fn three(folder: &tempfile::TempDir) -> Vec<Running> {
+async fn three(directory: &tempfile::TempDir) -> Vec<Running> {
     let ports: Vec<_> = ["a", "b", "c"].into_iter().map(|name| (name, own_address())).collect();
     let cluster: Vec<_> = ports.iter().map(|(name, ip)| ((*name).to_owned(), format!("http://{ip}:2380"))).collect();
     let start = |(name, ip): &(&str, std::net::IpAddr)| {
         let (clients, peers) = (SocketAddr::new(*ip, 2379), SocketAddr::new(*ip, 2380));
-        let mut options = Options::new(name, folder.path().join(name), clients, peers);
+        let mut options = Options::new(name, directory.path().join(name), clients, peers);
         options.initial_cluster = cluster.clone();
         async { Running(Service::start(options).await.unwrap()) }
     };
@@ -218,8 +218,8 @@ async fn three(folder: &tempfile::TempDir) -> Vec<Running> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_up_to_request_limit_round_trip_and_larger_ones_are_rejected() {
     let _alone = ALONE.lock().await;
-    let folder = tempfile::tempdir().unwrap();
-    let members = three(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let members = three(&directory).await;
     let mut clients = vec![];
     for member in &members {
         clients.push(KvClient::new(channel(member).await));
@@ -262,12 +262,12 @@ async fn values_up_to_request_limit_round_trip_and_larger_ones_are_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_over_quota_waits_for_running_compaction() {
     let _alone = ALONE.lock().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let small = |options: &mut Options| {
         options.quota_bytes = 300_000;
         options.compaction_steps = (1, Duration::from_millis(5));
     };
-    let handle = member_with(&folder, small).await;
+    let handle = member_with(&directory, small).await;
     write(&handle, 200).await;
     handle.compact(pb::CompactionRequest { revision: handle.revision(), physical: false }).await.unwrap();
     for number in 0..150 {

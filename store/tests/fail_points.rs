@@ -25,10 +25,10 @@ fn get(serializable: bool) -> pb::RangeRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fail_points_block_the_same_requests_as_in_etcd() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let ip = own_address();
     let (client, peer) = (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
-    let mut options = Options::new("a", folder.path().join("a"), client, peer);
+    let mut options = Options::new("a", directory.path().join("a"), client, peer);
     options.initial_cluster = vec![("a".to_owned(), format!("http://{peer}"))];
     options.leaves_to_defragment = true;
     let handle = Running(Service::start(options).await.unwrap());
@@ -55,8 +55,8 @@ async fn fail_points_block_the_same_requests_as_in_etcd() {
     let looking = async {
         let (mut is_left, mut is_held_up) = (false, false);
         while !(is_left && is_held_up) {
-            let said = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
-            is_left |= said.status() == ServingStatus::NotServing;
+            let response = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
+            is_left |= response.status() == ServingStatus::NotServing;
             is_held_up |= handle.range(get(true)).now_or_never().is_none();
         }
     };

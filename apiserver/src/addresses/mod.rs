@@ -98,13 +98,15 @@ impl AllocationInputs<'_> {
         })
     }
 
-    /// Builds the key and value that record an allocation. `asked` is the Service before any values were assigned.
-    fn claim(&self, held: Allocation, service: &Value, asked: &Value) -> Claim {
+    /// Builds the key and value that record an allocation. `requested` is the Service before any values were assigned.
+    fn claim(&self, held: Allocation, service: &Value, requested: &Value) -> Claim {
         let (value, refusal) = match held {
-            Allocation::Address(address) => (stored_bytes(&self.ip_address(service, address)), address_refusal(asked, address)),
+            Allocation::Address(address) => {
+                (stored_bytes(&self.ip_address(service, address)), address_refusal(requested, address))
+            }
             Allocation::Port(port) => {
                 let owner = format!("{}/{}", meta::namespace(service), meta::name(service));
-                (owner.into(), ports::refusal(port, asked))
+                (owner.into(), ports::refusal(port, requested))
             }
         };
         Claim { key: held.key(), value, refusal }
@@ -116,9 +118,9 @@ fn texts<'a>(service: &'a Value, pointer: &str) -> impl Iterator<Item = &'a str>
 }
 
 /// The error for an unavailable address. Lists all requested cluster IPs, with an empty string for each family without one.
-fn refused(asked: &Value, address: &str, why: &str) -> AllocationError {
-    let families = texts(asked, "/spec/ipFamilies").count();
-    let mut list: Vec<&str> = texts(asked, "/spec/clusterIPs").collect();
+fn refused(requested: &Value, address: &str, why: &str) -> AllocationError {
+    let families = texts(requested, "/spec/ipFamilies").count();
+    let mut list: Vec<&str> = texts(requested, "/spec/clusterIPs").collect();
     list.resize(list.len().max(families), "");
     AllocationError::Field(FieldError::invalid(
         "spec.clusterIPs",
@@ -128,9 +130,9 @@ fn refused(asked: &Value, address: &str, why: &str) -> AllocationError {
 }
 
 /// The error to return if `address` is already allocated; `None` if it was not explicitly requested.
-fn address_refusal(asked: &Value, address: IpAddr) -> Option<AllocationError> {
-    let own = texts(asked, "/spec/clusterIPs").find(|own| own.parse() == Ok(address))?;
-    Some(refused(asked, own, "provided IP is already allocated"))
+fn address_refusal(requested: &Value, address: IpAddr) -> Option<AllocationError> {
+    let own = texts(requested, "/spec/clusterIPs").find(|own| own.parse() == Ok(address))?;
+    Some(refused(requested, own, "provided IP is already allocated"))
 }
 
 /// The cluster IPs and node ports that a Service uses.
@@ -142,7 +144,7 @@ fn held(service: &Value) -> BTreeSet<Allocation> {
 /// Assigns missing cluster IPs and node ports, and returns the keys that the write must claim and release. `spec.ipFamilies` must
 /// already be defaulted.
 pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &AllocationInputs<'_>) -> Result<Guard, AllocationError> {
-    let asked = service.clone();
+    let requested = service.clone();
     let before = old.map(held).unwrap_or_default();
     if text(service, "/spec/type") != "ExternalName" && text(service, "/spec/clusterIP") != "None" {
         let addresses = addresses(service, &before, choice)?;
@@ -151,7 +153,7 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &AllocationInp
     }
     ports::allocate(service, old, choice)?;
     let after = held(service);
-    let take = after.difference(&before).map(|held| choice.claim(*held, service, &asked)).collect();
+    let take = after.difference(&before).map(|held| choice.claim(*held, service, &requested)).collect();
     Ok(Guard { take, release: before.difference(&after).map(|held| held.key()).collect(), seen: None })
 }
 
@@ -333,7 +335,7 @@ mod tests {
         let (mut next, mut same) = (json!({"spec": {"cidrs": ["10.168.0.0/24"]}}), own("b"));
         next["status"] = ready.clone();
         same["status"] = ready;
-        for (cidrs, asked, expected) in [
+        for (cidrs, requested, expected) in [
             (vec![going.clone(), next.clone()], json!({}), Some("10.168.0.17")),
             (vec![going.clone(), next.clone()], json!({"clusterIP": "10.96.0.9"}), None),
             (vec![going.clone(), same], json!({"clusterIP": "10.96.0.9"}), Some("10.96.0.9")),
@@ -341,7 +343,7 @@ mod tests {
             (vec![going], json!({}), None),
         ] {
             let (added, closed) = declared(cidrs.into_iter());
-            let mut service = service(asked);
+            let mut service = service(requested);
             let found = allocate(
                 &mut service,
                 None,
@@ -357,8 +359,8 @@ mod tests {
         let mut chosen = service(json!({"type": "ClusterIP"}));
         let guard = allocate(&mut chosen, None, &choice("10.96.0.0/16", &uids)).unwrap();
         assert_eq!(guard.take[0].refusal, None);
-        let mut asked = service(json!({"type": "ClusterIP", "clusterIP": "10.96.7.7"}));
-        let guard = allocate(&mut asked, None, &choice("10.96.0.0/16", &uids)).unwrap();
+        let mut requested = service(json!({"type": "ClusterIP", "clusterIP": "10.96.7.7"}));
+        let guard = allocate(&mut requested, None, &choice("10.96.0.0/16", &uids)).unwrap();
         let Some(AllocationError::Field(error)) = &guard.take[0].refusal else { panic!("it is not told") };
         assert_eq!(error.detail, "failed to allocate IP 10.96.7.7: provided IP is already allocated");
     }

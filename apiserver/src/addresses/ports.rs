@@ -96,12 +96,12 @@ pub fn held(service: &Value) -> BTreeSet<u16> {
 }
 
 /// The error to return if `port` is already allocated; `None` if it was not explicitly requested.
-pub fn refusal(port: u16, asked: &Value) -> Option<AllocationError> {
+pub fn refusal(port: u16, requested: &Value) -> Option<AllocationError> {
     let port = i64::from(port);
-    if let Some(index) = entries(asked).position(|entry| number(&entry["nodePort"]) == port) {
+    if let Some(index) = entries(requested).position(|entry| number(&entry["nodePort"]) == port) {
         return Some(invalid(index, port, TAKEN));
     }
-    let is_health = number(&asked["spec"]["healthCheckNodePort"]) == port;
+    let is_health = number(&requested["spec"]["healthCheckNodePort"]) == port;
     is_health.then(|| AllocationError::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {TAKEN}")))
 }
 
@@ -140,9 +140,9 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &AllocationInp
         *place = entries;
     }
     if needs_health_check(service) {
-        let asked = number(&service["spec"]["healthCheckNodePort"]);
+        let requested = number(&service["spec"]["healthCheckNodePort"]);
         let failed = "failed to allocate a HealthCheck NodePort 0: range is full";
-        let port = if asked == 0 { i64::from(chosen.next(failed)?) } else { asked };
+        let port = if requested == 0 { i64::from(chosen.next(failed)?) } else { requested };
         if chosen.allows(port) {
             service["spec"]["healthCheckNodePort"] = json!(port);
         } else {
@@ -294,8 +294,8 @@ mod tests {
         let mut service =
             json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}, {"port": 2, "nodePort": 30_007}]}});
         let guard = allocate(&mut service, None, &choice(&|_| false)).unwrap();
-        let told: Vec<_> = guard.take.iter().map(|claim| (claim.key.as_str(), claim.refusal.is_some())).collect();
-        assert_eq!(told, [(key(30_007).as_str(), true), (key(30_086).as_str(), false)]);
+        let refusals: Vec<_> = guard.take.iter().map(|claim| (claim.key.as_str(), claim.refusal.is_some())).collect();
+        assert_eq!(refusals, [(key(30_007).as_str(), true), (key(30_086).as_str(), false)]);
     }
 
     #[test]

@@ -188,9 +188,9 @@ impl Plugin for CertificateSubjectRestriction {
         if text(object, "/spec/signerName") != CLIENT_SIGNER {
             return Ok(());
         }
-        let asked = signing_request::parse(text(object, "/spec/request"))
+        let parsed = signing_request::parse(text(object, "/spec/request"))
             .map_err(|error| request.forbidden(format!("failed to parse CSR: {error}")))?;
-        if asked.organizations.iter().any(|group| group == "system:masters") {
+        if parsed.organizations.iter().any(|group| group == "system:masters") {
             let why = format!("use of {CLIENT_SIGNER} signer with system:masters group is not allowed");
             return Err(request.forbidden(why));
         }
@@ -215,8 +215,8 @@ mod tests {
         params.distinguished_name.push(rcgen::DnType::OrganizationName, group);
         let pem = params.serialize_request(&key).unwrap().pem().unwrap();
         let spec = json!({"request": BASE64_STANDARD.encode(pem), "signerName": signer, "usages": ["client auth"]});
-        let asked = json!({"metadata": {"name": name}, "spec": spec});
-        testing::call(handle, &UserInfo::apiserver(), Method::POST, REQUESTS, &asked).await
+        let csr = json!({"metadata": {"name": name}, "spec": spec});
+        testing::call(handle, &UserInfo::apiserver(), Method::POST, REQUESTS, &csr).await
     }
 
     /// Grants the user `jane` one verb on the named object of `resources`.

@@ -115,12 +115,12 @@ fn node(allocation: &Value) -> Option<&str> {
 
 /// Drivers whose entries in `status.devices` changed.
 fn changed_drivers<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
-    let said = |status: &'a Value| -> BTreeMap<[&'a str; 4], &'a Value> {
+    let reported = |status: &'a Value| -> BTreeMap<[&'a str; 4], &'a Value> {
         let text = |device: &'a Value, field: &str| device[field].as_str().unwrap_or_default();
         let devices = status["devices"].as_array().into_iter().flatten();
         devices.map(|device| (["driver", "pool", "device", "shareID"].map(|field| text(device, field)), device)).collect()
     };
-    let (new, old) = (said(new), said(old));
+    let (new, old) = (reported(new), reported(old));
     let all = new.keys().chain(old.keys());
     all.filter(|key| new.get(*key) != old.get(*key)).map(|[driver, ..]| *driver).collect()
 }
@@ -167,8 +167,8 @@ mod tests {
         result["request"] = json!("gpu");
         let selector = json!({"nodeSelectorTerms": [{"matchFields": [field]}]});
         let allocated = json!({"allocation": {"devices": {"results": [result]}, "nodeSelector": selector}});
-        let mut said = allocated.clone();
-        said["devices"] = json!([device]);
+        let mut reported = allocated.clone();
+        reported["devices"] = json!([device]);
         let on = |node: &str| UserInfo {
             name: "system:serviceaccount:default:driver".to_owned(),
             extra: BTreeMap::from([(NODE_NAME.to_owned(), vec![node.to_owned()])]),
@@ -181,9 +181,9 @@ mod tests {
         );
         let (code, answer) = update(&admin, allocated).await;
         assert_eq!(code, StatusCode::OK, "{answer}");
-        let (_, refused) = update(&on("other"), said.clone()).await;
+        let (_, refused) = update(&on("other"), reported.clone()).await;
         assert!(refused["message"].as_str().is_some_and(|text| text.contains("cannot arbitrary-node:update")), "{refused}");
-        let (code, answer) = update(&on("n"), said).await;
+        let (code, answer) = update(&on("n"), reported).await;
         assert_eq!(code, StatusCode::OK, "{answer}");
     }
 }

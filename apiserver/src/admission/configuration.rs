@@ -161,13 +161,13 @@ fn credentials(
         return Ok(Credentials::default());
     }
     if !path.starts_with('/') {
-        let mistake = format!("kubeConfigFile: Invalid value: {path:?}: must be an absolute file path");
-        return Err(ConfigurationError::Value(mistake));
+        let problem = format!("kubeConfigFile: Invalid value: {path:?}: must be an absolute file path");
+        return Err(ConfigurationError::Value(problem));
     }
     let text = read(Path::new(&path)).map_err(|error| ConfigurationError::File(path.clone(), error))?;
     // Relative paths are resolved against the kubeconfig's directory.
-    let folder = Path::new(&path).parent().unwrap_or(Path::new("/")).to_owned();
-    let parsed = Credentials::parse(&text, move |file| read(&folder.join(file)));
+    let directory = Path::new(&path).parent().unwrap_or(Path::new("/")).to_owned();
+    let parsed = Credentials::parse(&text, move |file| read(&directory.join(file)));
     parsed.map_err(|error| ConfigurationError::Value(format!("{path}: {error}")))
 }
 

@@ -89,8 +89,9 @@ mod tests {
             let mut changed = object.clone();
             changed["spec"]["matchingPrecedence"] = json!(5);
             let is_fixed = ["exempt", "catch-all"].contains(&meta::name(&object));
-            let told = validation_error(key.kind, &changed).map(|error| error.detail.contains("must equal the fixed value"));
-            assert_eq!(told, is_fixed.then_some(true), "{object}");
+            let is_reported =
+                validation_error(key.kind, &changed).map(|error| error.detail.contains("must equal the fixed value"));
+            assert_eq!(is_reported, is_fixed.then_some(true), "{object}");
             assert_eq!(restored(key.kind, &changed), is_fixed.then_some(object));
         }
         let mut level = json!({"metadata": {"name": "exempt"}, "spec": {"type": "Exempt", "exempt": {"lendablePercent": 50}}});

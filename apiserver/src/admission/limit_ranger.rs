@@ -137,8 +137,8 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
         }
     }
     // Deduplicate identical errors from different containers.
-    let mut said = HashSet::new();
-    errors.retain(|error| said.insert(error.clone()));
+    let mut seen = HashSet::new();
+    errors.retain(|error| seen.insert(error.clone()));
     errors
 }
 
@@ -258,8 +258,8 @@ mod tests {
         let resources = &created["spec"]["containers"][0]["resources"];
         assert_eq!(resources["requests"], json!({"cpu": "300m", "memory": "200Mi"}));
         assert_eq!(resources["limits"], json!({"cpu": "500m", "memory": "1Gi"}));
-        let told = "LimitRanger plugin set: memory request for container c; cpu limit for container c";
-        assert_eq!(created["metadata"]["annotations"][ANNOTATION], told);
+        let expected = "LimitRanger plugin set: memory request for container c; cpu limit for container c";
+        assert_eq!(created["metadata"]["annotations"][ANNOTATION], expected);
         let before = created.clone();
         set_defaults(&mut created, &range);
         assert_eq!(created, before);
@@ -270,12 +270,12 @@ mod tests {
         let handle = testing::server().await;
         let named = |spec: Value| json!({"metadata": {"name": "default"}, "spec": spec});
         let limits = json!([{"type": "Container", "defaultRequest": {"memory": "200Mi"}}]);
-        let asked = json!({"containers": [{"name": "c", "image": "i"}], "resources": {"limits": {"cpu": "1"}}});
+        let requested = json!({"containers": [{"name": "c", "image": "i"}], "resources": {"limits": {"cpu": "1"}}});
         let mut answer = Value::Null;
         for (plural, object) in [
             ("serviceaccounts", json!({"metadata": {"name": "default"}})),
             ("limitranges", named(json!({"limits": limits}))),
-            ("pods", named(asked)),
+            ("pods", named(requested)),
         ] {
             let path = format!("/api/v1/namespaces/default/{plural}");
             let (code, created) = testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
@@ -293,21 +293,21 @@ mod tests {
     #[test]
     fn limit_violations_use_kubernetes_messages() {
         let cpu = |kind: &str, field: &str, bound: &str| range(json!({"type": kind, (field): {"cpu": bound}}));
-        let said = pod(json!({"cpu": "100m"}), json!({"cpu": "1"}));
+        let explicit = pod(json!({"cpu": "100m"}), json!({"cpu": "1"}));
         let none = pod(json!({}), json!({}));
         for (range, pod, expected) in [
-            (cpu("Container", "min", "50m"), &said, None),
-            (cpu("Container", "min", "200m"), &said, Some("minimum cpu usage per Container is 200m, but request is 100m")),
+            (cpu("Container", "min", "50m"), &explicit, None),
+            (cpu("Container", "min", "200m"), &explicit, Some("minimum cpu usage per Container is 200m, but request is 100m")),
             (cpu("Container", "min", "50m"), &none, Some("minimum cpu usage per Container is 50m.  No request is specified")),
-            (cpu("Container", "max", "500m"), &said, Some("maximum cpu usage per Container is 500m, but limit is 1")),
-            (cpu("Pod", "max", "500m"), &said, Some("maximum cpu usage per Pod is 500m, but limit is 1")),
+            (cpu("Container", "max", "500m"), &explicit, Some("maximum cpu usage per Container is 500m, but limit is 1")),
+            (cpu("Pod", "max", "500m"), &explicit, Some("maximum cpu usage per Pod is 500m, but limit is 1")),
             (cpu("Container", "max", "2"), &none, Some("maximum cpu usage per Container is 2.  No limit is specified")),
             (
                 cpu("Container", "maxLimitRequestRatio", "3"),
-                &said,
+                &explicit,
                 Some("cpu max limit to request ratio per Container is 3, but provided ratio is 10.000000"),
             ),
-            (cpu("Container", "maxLimitRequestRatio", "10"), &said, None),
+            (cpu("Container", "maxLimitRequestRatio", "10"), &explicit, None),
         ] {
             assert_eq!(check_pod(pod, &range), expected.map(str::to_owned).into_iter().collect::<Vec<_>>());
         }

@@ -263,7 +263,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     let [Some(services), Some(targets), Some(slices)] = [&API_SERVICES, &SERVICES, &ENDPOINT_SLICES].map(cache_of) else {
         return;
     };
-    let mut news = storage.caches.changes_of(&[API_SERVICES, SERVICES, ENDPOINT_SLICES]);
+    let mut updates = storage.caches.changes_of(&[API_SERVICES, SERVICES, ENDPOINT_SLICES]);
     let (mut known, mut looks) = (Backends::default(), JoinSet::new());
     let (mut seen, mut seen_targets) = (None, None);
     loop {
@@ -283,7 +283,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
         let due = known.due();
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = news.changed() => {
+            () = updates.changed() => {
                 if !known.watched.is_empty() {
                     tokio::time::sleep(SETTLE).await;
                 }
@@ -314,16 +314,16 @@ mod tests {
         let (all, own) = (API_SERVICES.path("", ""), API_SERVICES.path("", name));
         let (code, body) = testing::call(&handle, &user, Method::POST, &all, &behind("new")).await;
         assert_eq!(code, 201, "{body}");
-        let said = async || {
+        let reported = async || {
             let (_, found) = testing::call(&handle, &user, Method::GET, &own, &Value::Null).await;
             found["status"]["conditions"][0]["message"].clone()
         };
-        let before = testing::eventually(async || Some(said().await).filter(Value::is_string)).await;
+        let before = testing::eventually(async || Some(reported().await).filter(Value::is_string)).await;
         let earlier = behind("old");
         let target = Target::of_api_service(&earlier).unwrap().unwrap();
         let (storage, spec) = (handle.server().storage.clone(), earlier["spec"].clone());
         probe(storage, name.to_owned(), spec, target, Err(String::new()), Arc::default()).await;
-        assert_eq!(said().await, before);
+        assert_eq!(reported().await, before);
     }
 
     #[test]

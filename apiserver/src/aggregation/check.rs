@@ -91,7 +91,7 @@ pub async fn reach(
     tls: &Arc<ClientConfig>,
     path: &str,
 ) -> Result<(String, Bytes), Verdict> {
-    let asked = addresses.iter().take(ENDPOINTS_MAX).map(|address| {
+    let calls = addresses.iter().take(ENDPOINTS_MAX).map(|address| {
         Box::pin(async move {
             let url = format!("https://{address}/{path}");
             let answer = fetch(address, target, Arc::clone(tls), &format!("/{path}"), "application/json").await;
@@ -102,7 +102,7 @@ pub async fn reach(
             Err(format!("failing or missing response from {url}: bad status from {url}: {}", answer.code.as_u16()))
         })
     });
-    match futures::future::select_ok(asked).await {
+    match futures::future::select_ok(calls).await {
         Ok((found, _)) => Ok(found),
         Err(error) => Err(Verdict::failed("FailedDiscoveryCheck", error)),
     }

@@ -263,8 +263,8 @@ mod tests {
     fn x_forwarded_headers_are_set() {
         let mut request = Request::get("/apis/g/v1/foos?limit=1").header("x-forwarded-uri", "/else").body(()).unwrap();
         set_forwarded_headers(&mut request, "10.0.0.9:443");
-        let told = ["uri", "host", "proto"].map(|what| request.headers()[format!("x-forwarded-{what}")].to_str().unwrap());
-        assert_eq!(told, ["/apis/g/v1/foos", "10.0.0.9:443", "https"]);
+        let forwarded = ["uri", "host", "proto"].map(|what| request.headers()[format!("x-forwarded-{what}")].to_str().unwrap());
+        assert_eq!(forwarded, ["/apis/g/v1/foos", "10.0.0.9:443", "https"]);
     }
 
     #[test]

@@ -116,7 +116,7 @@ fn plan(found: &BTreeMap<String, Value>, wanted: &BTreeMap<String, (SyncMode, Va
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let storage = &handle.server().storage;
     let Some(cache) = registry::of(&API_SERVICES).and_then(|resource| storage.caches.of(resource)) else { return };
-    let mut news = storage.caches.changes_of(&[API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS]);
+    let mut updates = storage.caches.changes_of(&[API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS]);
     let (mut at_start, mut seen, mut unfinished) = (true, None, false);
     loop {
         // Wait for the initial list; until then, every object would appear missing.
@@ -133,7 +133,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
             unfinished = !acts.fold(true, async |all, done| all & done).await;
             at_start &= unfinished;
         }
-        if cancel.run_until_cancelled(news.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+        if cancel.run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
             return;
         }
     }
@@ -161,17 +161,17 @@ fn settled(written: Result<(), Status>) -> bool {
     written.err().is_none_or(|status| status.code == 404)
 }
 
-/// Sets an APIService's `Available` condition, unless it is unchanged or the spec differs from the probed spec, `asked`.
+/// Sets an APIService's `Available` condition, unless it is unchanged or the spec differs from the probed spec, `probed`.
 pub(super) async fn set_availability(
     storage: &Storage,
     name: &str,
-    asked: Option<&Value>,
+    probed: Option<&Value>,
     verdict: &Verdict,
 ) -> Result<(), Status> {
     let now = Timestamp::now();
     let status = if verdict.is_available { "True" } else { "False" };
     let change = |object: &mut Value| {
-        if asked.is_none_or(|spec| *spec == object["spec"]) {
+        if probed.is_none_or(|spec| *spec == object["spec"]) {
             set_condition(object, "Available", status, verdict.reason, &verdict.message, now);
         }
     };

@@ -130,10 +130,10 @@ mod tests {
         found["data"]["client-ca-file"] = json!(certificate("other"));
         found["data"]["requestheader-allowed-names"] = json!("[\"mine\"]");
         found["data"].as_object_mut().unwrap().remove("requestheader-group-headers");
-        let mended = reconciled(&found, &wanted).unwrap();
-        assert_eq!(mended["data"]["client-ca-file"], certificate("other") + &certificate("client"));
-        assert_eq!(mended["data"]["requestheader-allowed-names"], "[\"mine\",\"front-proxy-client\"]");
-        assert_eq!(mended["data"]["requestheader-group-headers"], "[\"X-Remote-Group\"]");
-        assert_eq!(reconciled(&mended, &wanted), None, "reconciliation is idempotent");
+        let repaired = reconciled(&found, &wanted).unwrap();
+        assert_eq!(repaired["data"]["client-ca-file"], certificate("other") + &certificate("client"));
+        assert_eq!(repaired["data"]["requestheader-allowed-names"], "[\"mine\",\"front-proxy-client\"]");
+        assert_eq!(repaired["data"]["requestheader-group-headers"], "[\"X-Remote-Group\"]");
+        assert_eq!(reconciled(&repaired, &wanted), None, "reconciliation is idempotent");
     }
 }

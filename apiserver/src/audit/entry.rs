@@ -81,8 +81,8 @@ impl Entry {
 
     /// Fills in `objectRef` from the metadata of the request object.
     pub fn record_object_ref(&self, object: &Value) {
-        let said = ["name", "namespace", "uid", "resourceVersion"].map(|field| (field, meta::text(object, field).to_owned()));
-        self.details.lock().object.extend(said.into_iter().filter(|(_, text)| !text.is_empty()));
+        let fields = ["name", "namespace", "uid", "resourceVersion"].map(|field| (field, meta::text(object, field).to_owned()));
+        self.details.lock().object.extend(fields.into_iter().filter(|(_, text)| !text.is_empty()));
     }
 
     /// Records the request body unless it is too large. `bytes` is its size as received.

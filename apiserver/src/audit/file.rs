@@ -114,8 +114,8 @@ impl Output {
 
     async fn rotate(&mut self, now: Timestamp) -> Result<()> {
         self.flush().await?;
-        let folder = self.settings.directory();
-        match tokio::fs::rename(&self.settings.path, folder.join(self.settings.old_name(now))).await {
+        let dir = self.settings.directory();
+        match tokio::fs::rename(&self.settings.path, dir.join(self.settings.old_name(now))).await {
             // Ignore NotFound: another process has already moved or deleted the file.
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => (self.file, self.bytes) = open(&self.settings).await?,
@@ -128,13 +128,13 @@ impl Output {
     }
 
     async fn remove_superseded(&self, now: Timestamp) -> Result<()> {
-        let folder = self.settings.directory();
-        let (mut names, mut entries) = (Vec::new(), tokio::fs::read_dir(folder).await?);
+        let dir = self.settings.directory();
+        let (mut names, mut entries) = (Vec::new(), tokio::fs::read_dir(dir).await?);
         while let Some(entry) = entries.next_entry().await? {
             names.push(entry.file_name().to_string_lossy().into_owned());
         }
         for name in self.settings.superseded(&names, now) {
-            tokio::fs::remove_file(folder.join(name)).await?;
+            tokio::fs::remove_file(dir.join(name)).await?;
         }
         Ok(())
     }
@@ -170,10 +170,10 @@ mod tests {
 
     #[tokio::test]
     async fn file_is_rotated_by_size_and_oldest_is_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit.log");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("audit.log");
         std::fs::write(&path, "old\n").unwrap();
-        std::fs::write(folder.path().join("audit-of-mine.log"), "").unwrap();
+        std::fs::write(directory.path().join("audit-of-mine.log"), "").unwrap();
         let mut output =
             Output::open(FileSettings { bytes_max: 8, files_max: 2, ..FileSettings::new(path.clone()) }).await.unwrap();
         for second in 0..5 {
@@ -181,18 +181,18 @@ mod tests {
         }
         output.flush().await.unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "line4\n");
-        let mut names: Vec<_> = std::fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        let mut names: Vec<_> = std::fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         names.sort_unstable();
         let expected =
             ["audit-2023-11-14T22-13-23.000.log", "audit-2023-11-14T22-13-24.000.log", "audit-of-mine.log", "audit.log"];
         assert_eq!(names, expected);
-        assert_eq!(std::fs::read_to_string(folder.path().join(expected[0])).unwrap(), "line2\n");
+        assert_eq!(std::fs::read_to_string(directory.path().join(expected[0])).unwrap(), "line2\n");
     }
 
     #[tokio::test]
     async fn logging_continues_after_file_is_deleted() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit.log");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("audit.log");
         let mut output = Output::open(FileSettings { bytes_max: 10, ..FileSettings::new(path.clone()) }).await.unwrap();
         output.write("line0\n", at(0)).await.unwrap();
         std::fs::remove_file(&path).unwrap();
@@ -214,13 +214,13 @@ mod tests {
     #[tokio::test]
     async fn log_files_have_mode_0600() {
         use std::os::unix::fs::PermissionsExt;
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut output =
-            Output::open(FileSettings { bytes_max: 8, ..FileSettings::new(folder.path().join("audit.log")) }).await.unwrap();
+            Output::open(FileSettings { bytes_max: 8, ..FileSettings::new(directory.path().join("audit.log")) }).await.unwrap();
         for second in 0..2 {
             output.write("line0\n", at(second)).await.unwrap();
         }
-        let files = std::fs::read_dir(folder.path()).unwrap();
+        let files = std::fs::read_dir(directory.path()).unwrap();
         let modes: Vec<u32> = files.map(|file| file.unwrap().metadata().unwrap().permissions().mode() & 0o777).collect();
         assert_eq!(modes, [0o600, 0o600]);
     }
@@ -229,9 +229,9 @@ mod tests {
     async fn missing_directory_is_created_with_mode_0700() {
         use std::os::unix::fs::PermissionsExt;
         let root = tempfile::tempdir().unwrap();
-        let folder = root.path().join("log/kubernetes");
-        Output::open(FileSettings::new(folder.join("audit.log"))).await.unwrap();
-        assert!(folder.join("audit.log").is_file());
-        assert_eq!(std::fs::metadata(folder).unwrap().permissions().mode() & 0o777, 0o700);
+        let directory = root.path().join("log/kubernetes");
+        Output::open(FileSettings::new(directory.join("audit.log"))).await.unwrap();
+        assert!(directory.join("audit.log").is_file());
+        assert_eq!(std::fs::metadata(directory).unwrap().permissions().mode() & 0o777, 0o700);
     }
 }

@@ -131,9 +131,9 @@ impl Policy {
         if policy.rules.is_empty() {
             return Err(PolicyError::Invalid("loaded illegal policy with 0 rules".to_owned()));
         }
-        let mistakes = policy.rules.iter().enumerate().flat_map(|(index, rule)| rule.check(&format!("rules[{index}]")));
-        let mistakes: Vec<String> = mistakes.map(|mistake| mistake.to_string()).collect();
-        if mistakes.is_empty() { Ok(policy) } else { Err(PolicyError::Invalid(mistakes.join(", "))) }
+        let errors = policy.rules.iter().enumerate().flat_map(|(index, rule)| rule.check(&format!("rules[{index}]")));
+        let errors: Vec<String> = errors.map(|error| error.to_string()).collect();
+        if errors.is_empty() { Ok(policy) } else { Err(PolicyError::Invalid(errors.join(", "))) }
     }
 
     /// Applies the first matching rule. If none matches, the level is `None`.

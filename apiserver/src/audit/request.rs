@@ -190,11 +190,11 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_response_is_streamed_intact_without_full_buffering() {
-        let pieces = || stream::iter([b'a', b'b', b'c'].map(|byte| Bytes::from(vec![byte; BODY_BYTES_MAX])));
-        let (seen, _) = look_ahead(response::stream(pieces().chain(stream::pending()))).now_or_never().unwrap();
+        let chunks = || stream::iter([b'a', b'b', b'c'].map(|byte| Bytes::from(vec![byte; BODY_BYTES_MAX])));
+        let (seen, _) = look_ahead(response::stream(chunks().chain(stream::pending()))).now_or_never().unwrap();
         assert_eq!(seen, Seen::TooLong);
-        let (_, body) = look_ahead(response::stream(pieces())).await;
-        let sent: Vec<Bytes> = pieces().collect().await;
+        let (_, body) = look_ahead(response::stream(chunks())).await;
+        let sent: Vec<Bytes> = chunks().collect().await;
         assert_eq!(BodyExt::collect(body).await.unwrap().to_bytes(), sent.concat());
     }
 }

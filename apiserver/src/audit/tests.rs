@@ -13,7 +13,7 @@ const POLICY: &str = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [R
 
 struct Recorded {
     handle: Handle,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 async fn recorded() -> Recorded {
@@ -21,17 +21,17 @@ async fn recorded() -> Recorded {
 }
 
 async fn recorded_by(policy: &str) -> Recorded {
-    let folder = tempfile::tempdir().unwrap();
-    let place = FileSettings::new(folder.path().join("audit.log"));
+    let directory = tempfile::tempdir().unwrap();
+    let place = FileSettings::new(directory.path().join("audit.log"));
     let log = Log::new(Policy::parse(policy.as_bytes()).unwrap()).to_file(place).await.unwrap();
     let handle = testing::server_of(crate::service::Options { audit: Some(log), ..testing::options() }).await;
-    Recorded { handle, folder }
+    Recorded { handle, directory }
 }
 
 impl Recorded {
     /// Waits until the log has `count` events and returns them.
     async fn events(&self, count: usize) -> Vec<Value> {
-        let path = self.folder.path().join("audit.log");
+        let path = self.directory.path().join("audit.log");
         testing::eventually(async || {
             let text = tokio::fs::read_to_string(&path).await.ok()?;
             let lines: Vec<Value> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
@@ -60,8 +60,8 @@ async fn requests_are_logged_as_json_lines() {
     let created = &lines[0];
     assert_eq!((&created["stage"], &created["level"]), (&json!("ResponseComplete"), &json!("RequestResponse")));
     assert_eq!((&created["user"]["username"], &created["verb"]), (&json!("jane"), &json!("create")));
-    let told = json!({"resource": "configmaps", "namespace": "default", "name": "a", "apiVersion": "v1"});
-    assert_eq!(created["objectRef"], told, "the name of a created object comes from the request body");
+    let expected = json!({"resource": "configmaps", "namespace": "default", "name": "a", "apiVersion": "v1"});
+    assert_eq!(created["objectRef"], expected, "the name of a created object comes from the request body");
     assert_eq!(created["annotations"]["authorization.k8s.io/decision"], "allow");
     assert_eq!((&created["requestObject"]["data"]["k"], &created["responseStatus"]["code"]), (&json!("v"), &json!(201)));
     assert!(created["responseObject"]["metadata"]["uid"].is_string());
@@ -166,8 +166,8 @@ async fn failed_authentication_is_logged() {
     let headers = [(http::header::AUTHORIZATION, "Bearer x".parse().unwrap())].into_iter().collect();
     log.handle.server().record_unauthenticated(&info, &headers, None);
     let event = &log.events(1).await[0];
-    let told = json!({"metadata": {}, "message": "Authentication failed, attempted: bearer", "code": 401});
-    assert_eq!((&event["responseStatus"], &event["user"]), (&told, &json!({})));
+    let expected = json!({"metadata": {}, "message": "Authentication failed, attempted: bearer", "code": 401});
+    assert_eq!((&event["responseStatus"], &event["user"]), (&expected, &json!({})));
 }
 
 #[tokio::test]

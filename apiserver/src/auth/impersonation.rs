@@ -225,12 +225,12 @@ mod tests {
         let wanted = wanted.unwrap().unwrap();
         let request = Attributes { verb: "list".into(), resource: "pods".into(), ..Attributes::default() };
         let ways = wanted.candidate_modes(&UserInfo::default(), &request);
-        let told = |way: &Mode| -> Vec<String> {
+        let describe = |way: &Mode| -> Vec<String> {
             let one = |need: &Attributes| format!("{} {} {} {}", need.verb, need.group, need.resource_path(), need.name);
             way.needs.iter().map(one).collect()
         };
         assert_eq!(
-            told(&ways[1]),
+            describe(&ways[1]),
             [
                 "impersonate  users jane",
                 "impersonate authentication.k8s.io uids 7",
@@ -239,7 +239,7 @@ mod tests {
                 "impersonate authentication.k8s.io userextras/acme.com/project some",
             ]
         );
-        let narrow = told(&ways[0]);
+        let narrow = describe(&ways[0]);
         assert_eq!(
             narrow[..2],
             ["impersonate-on:user-info:list  pods ", "impersonate:user-info authentication.k8s.io users jane"]

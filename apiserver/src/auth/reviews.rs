@@ -40,9 +40,9 @@ async fn token_status(authenticator: &Authenticator, spec: &Value, now: Timestam
     if token.is_empty() {
         return Err(Status::bad_request("token is required for TokenReview in authentication"));
     }
-    let asked: Vec<String> =
+    let requested: Vec<String> =
         spec["audiences"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
-    let audiences = if asked.is_empty() { authenticator.audiences() } else { &asked };
+    let audiences = if requested.is_empty() { authenticator.audiences() } else { &requested };
     // Bootstrap, static and OIDC tokens are valid only for the audiences of this server.
     let own = audiences.iter().filter(|audience| authenticator.audiences().contains(audience)).collect::<Vec<_>>();
     if let Some(user) = authenticator.user_of(token, now).await {

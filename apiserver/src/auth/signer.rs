@@ -128,8 +128,8 @@ impl Signer {
         self.known.read().clone()
     }
 
-    fn find<T>(&self, id: &str, told: impl Fn(&PublicKey) -> T) -> Option<T> {
-        self.known.read().keys.iter().find(|key| key.id == id).map(told)
+    fn find<T>(&self, id: &str, project: impl Fn(&PublicKey) -> T) -> Option<T> {
+        self.known.read().keys.iter().find(|key| key.id == id).map(project)
     }
 
     /// Whether the signer has a key with this ID, refetching the keys on a cache miss.
@@ -179,20 +179,20 @@ impl Signer {
         if self.known.read().since > wanted {
             return Ok(());
         }
-        let patience = match &*failed {
+        let timeout = match &*failed {
             Some(failure) if failure.at > wanted => return Err(failure.why.clone()),
             Some(_) => Duration::ZERO,
             None => deadline,
         };
-        let fetched = self.fetch_now(deadline, patience).await;
+        let fetched = self.fetch_now(deadline, timeout).await;
         *failed = fetched.as_ref().err().map(|why| Failure { at: Instant::now(), why: why.clone() });
         fetched
     }
 
-    async fn fetch_now(&self, deadline: Duration, patience: Duration) -> Result<(), String> {
+    async fn fetch_now(&self, deadline: Duration, timeout: Duration) -> Result<(), String> {
         let since = Instant::now();
         let ask = |mut client: Client| async move { client.fetch_keys(pb::FetchKeysRequest {}).await };
-        let answer = self.call("FetchKeys", deadline, patience, ask).await;
+        let answer = self.call("FetchKeys", deadline, timeout, ask).await;
         let code = answer.as_ref().err().map(|status| plugin::code_name(status.code()));
         let read = match answer {
             Ok(answer) => read(&answer, since),
@@ -205,12 +205,12 @@ impl Signer {
         Ok(())
     }
 
-    /// Calls the signer, retrying for up to `patience` while it is unavailable.
+    /// Calls the signer, retrying for up to `timeout` while it is unavailable.
     async fn call<T, F>(
         &self,
         method: &'static str,
         deadline: Duration,
-        patience: Duration,
+        timeout: Duration,
         call: impl Fn(Client) -> F,
     ) -> Result<T, Status>
     where
@@ -220,7 +220,7 @@ impl Signer {
         loop {
             let answer = plugin::within(deadline.saturating_sub(begun.elapsed()), call(self.client.clone())).await;
             let code = answer.as_ref().err().map_or(Code::Ok, Status::code);
-            if code == Code::Unavailable && begun.elapsed() + PAUSE < patience {
+            if code == Code::Unavailable && begun.elapsed() + PAUSE < timeout {
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }

@@ -162,11 +162,11 @@ mod tests {
     fn issued_pem_must_contain_only_certificates() {
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::new(Vec::new()).unwrap().self_signed(&key).unwrap().pem();
-        let told = |text: &str| check_certificates(&BASE64_STANDARD.encode(text)).err();
-        assert_eq!(told(&format!("# mine\n{certificate}{certificate}")), None);
-        assert_eq!(told("x").as_deref(), Some("must contain at least one CERTIFICATE PEM block"));
+        let error_of = |text: &str| check_certificates(&BASE64_STANDARD.encode(text)).err();
+        assert_eq!(error_of(&format!("# mine\n{certificate}{certificate}")), None);
+        assert_eq!(error_of("x").as_deref(), Some("must contain at least one CERTIFICATE PEM block"));
         let with_key = format!("{certificate}{}", key.serialize_pem());
-        assert_eq!(told(&with_key).as_deref(), Some("only CERTIFICATE PEM blocks are allowed, found \"PRIVATE KEY\""));
+        assert_eq!(error_of(&with_key).as_deref(), Some("only CERTIFICATE PEM blocks are allowed, found \"PRIVATE KEY\""));
     }
 
     #[test]

@@ -64,7 +64,7 @@ mod tests {
         assert_eq!(*file.user("one").unwrap(), UserInfo { uid: "1".into(), ..UserInfo::authenticated("ann", ["a", "b"]) });
         assert_eq!(file.user("two").unwrap().groups, ["system:authenticated"]);
         assert_eq!((file.user(""), file.user("on")), (None, None));
-        let mistake = TokenFile::parse(b"one,ann,1\nsecret,bob\n").unwrap_err().to_string();
-        assert_eq!(mistake, "line 2 must have at least 3 columns (token, user name, user uid), found 2");
+        let error = TokenFile::parse(b"one,ann,1\nsecret,bob\n").unwrap_err().to_string();
+        assert_eq!(error, "line 2 must have at least 3 columns (token, user name, user uid), found 2");
     }
 }

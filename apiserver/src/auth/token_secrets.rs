@@ -52,13 +52,13 @@ async fn run(storage: &Storage, keys: &Keys) {
     let kinds = [SECRETS, SERVICE_ACCOUNTS];
     let [Some(mut own), Some(mut accounts)] = kinds.map(|key| Watched::of(storage, &key)) else { return };
     let Some(mut authorities) = RootCas::of(storage) else { return };
-    let mut news = storage.caches.changes_of(&kinds);
+    let mut changes = storage.caches.changes_of(&kinds);
     let mut wanting = BTreeSet::new();
     let mut again = tokio::time::interval(PAUSE.mul_f64(rand::random_range(0.75..1.25)));
     again.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let secrets = tokio::select! {
-            () = news.changed() => affected_secrets(&mut own, &mut accounts),
+            () = changes.changed() => affected_secrets(&mut own, &mut accounts),
             // Secrets that have since been deleted are skipped.
             _ = again.tick(), if !(wanting.is_empty() && authorities.given.is_empty()) => {
                 wanting.extend(authorities.take_outdated(&own.cache));

@@ -44,11 +44,11 @@ impl Access {
         }
         let (steps, mut undecided) = (self.chain.now(), Undecided::default());
         for step in steps.iter() {
-            let said = match step {
+            let verdict = match step {
                 Step::BuiltIn(rules) => self.decide_here(*rules, user, attributes).await,
                 Step::Webhook(webhook) => Box::pin(webhook.decide(user, attributes)).await,
             };
-            if let Some(decision) = undecided.record(said) {
+            if let Some(decision) = undecided.record(verdict) {
                 return decision;
             }
         }

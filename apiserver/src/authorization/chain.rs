@@ -143,8 +143,8 @@ pub struct Undecided {
 
 impl Undecided {
     /// Returns an authorizer's decision if it is final; otherwise records its reason or error.
-    pub fn record(&mut self, said: Decision) -> Option<Decision> {
-        match said {
+    pub fn record(&mut self, verdict: Decision) -> Option<Decision> {
+        match verdict {
             Decision::Denied(reason) if reason.is_empty() => {}
             Decision::Denied(reason) => self.reasons.push(reason),
             Decision::Unknown(failure) if !failure.is_refusal => self.errors.push(failure.error),
@@ -300,16 +300,16 @@ mod tests {
     fn failure_includes_denial_reasons_of_other_authorizers() {
         let mut undecided = Undecided::default();
         let failure = Failure { error: "no answer".to_owned(), ..Failure::default() };
-        for said in [Decision::Denied("no such role".to_owned()), Decision::Unknown(failure.clone())] {
-            assert_eq!(undecided.record(said), None);
+        for decision in [Decision::Denied("no such role".to_owned()), Decision::Unknown(failure.clone())] {
+            assert_eq!(undecided.record(decision), None);
         }
         assert_eq!(undecided.finish(), Decision::Unknown(Failure { reason: "no such role".to_owned(), ..failure }));
     }
 
     #[tokio::test]
     async fn changed_file_is_reloaded_and_invalid_file_is_ignored() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, kubeconfig) = (folder.path().join("authorization.yaml"), folder.path().join("webhook.yaml"));
+        let directory = tempfile::tempdir().unwrap();
+        let (path, kubeconfig) = (directory.path().join("authorization.yaml"), directory.path().join("webhook.yaml"));
         std::fs::write(&kubeconfig, "clusters: [{cluster: {server: 'http://a.example/x'}}]").unwrap();
         let write = |entries: Value| {
             let kind = ("apiserver.config.k8s.io/v1", "AuthorizationConfiguration");

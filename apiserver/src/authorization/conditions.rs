@@ -55,7 +55,7 @@ impl Condition {
     /// The expression is invalid; the message matches Kubernetes'.
     pub fn compile(expression: &str) -> Result<Self, String> {
         let program = Program::compile(expression, &ENVIRONMENT).map_err(|issues| format!("compilation failed: {issues}"))?;
-        program.instantiate().map_err(|mistake| format!("program instantiation failed: {mistake}"))?;
+        program.instantiate().map_err(|error| format!("program instantiation failed: {error}"))?;
         if !matches!(program.type_(), Type::Bool) {
             return Err(format!("must evaluate to bool but got {}", program.type_()));
         }

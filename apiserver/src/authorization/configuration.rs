@@ -158,13 +158,13 @@ impl Reader {
     }
 
     fn name(&mut self, field: &str, type_: &str, name: &str) {
-        let mistakes = names::dns_subdomain(name);
+        let problems = names::dns_subdomain(name);
         if name.is_empty() {
             self.required(field, "");
         } else if !self.names.insert(name.to_owned()) {
             self.errors.push(FieldError::duplicate(field, &json!(name)));
-        } else if !mistakes.is_empty() {
-            self.invalid(field, name, format!("authorizer name is invalid: {}", mistakes.join(", ")));
+        } else if !problems.is_empty() {
+            self.invalid(field, name, format!("authorizer name is invalid: {}", problems.join(", ")));
         } else if type_ != "Webhook" && name != type_.to_lowercase() {
             self.invalid(field, name, format!("expected name {} for authorizer {type_}", type_.to_lowercase()));
         }
@@ -272,8 +272,8 @@ mod tests {
 
     #[test]
     fn authorizers_are_parsed_in_order() {
-        let folder = tempfile::tempdir().unwrap();
-        let kubeconfig = folder.path().join("webhook.yaml");
+        let directory = tempfile::tempdir().unwrap();
+        let kubeconfig = directory.path().join("webhook.yaml");
         std::fs::write(&kubeconfig, "clusters: [{cluster: {server: 'http://a.example/x'}}]").unwrap();
         let order = parse(&format!(
             r#"
@@ -329,8 +329,8 @@ authorizers:
             ),
             ("authorizer: []", vec!["unknown field"]),
         ] {
-            let told = parse(text).unwrap_err();
-            parts.iter().for_each(|part| assert!(told.contains(part), "{part}: {told}"));
+            let message = parse(text).unwrap_err();
+            parts.iter().for_each(|part| assert!(message.contains(part), "{part}: {message}"));
         }
         assert!(super::parse(b"kind: Pod").is_err());
     }

@@ -272,9 +272,9 @@ mod tests {
             return rules_status(&authorizer, false, &alice, spec).map_err(|status| status.message);
         }
         parse_query(key, namespace, &alice, &json!({"spec": spec}))
-            .map(|question| {
-                let decision = authorizer.authorize(&question.user, &question.wanted);
-                question.answered(decision)
+            .map(|query| {
+                let decision = authorizer.authorize(&query.user, &query.wanted);
+                query.answered(decision)
             })
             .map_err(|status| status.message)
     }
@@ -343,8 +343,8 @@ mod tests {
         let asks = |selector: Value| {
             let attributes = json!({"verb": "list", "resource": "pods", "fieldSelector": selector});
             let spec = json!({"user": "system:node:n", "groups": ["system:nodes"], "resourceAttributes": attributes});
-            let question = parse_query(&SUBJECT_ACCESS_REVIEWS, "", &UserInfo::anonymous(), &json!({"spec": spec})).unwrap();
-            authorizer().authorize(&question.user, &question.wanted).is_allowed()
+            let query = parse_query(&SUBJECT_ACCESS_REVIEWS, "", &UserInfo::anonymous(), &json!({"spec": spec})).unwrap();
+            authorizer().authorize(&query.user, &query.wanted).is_allowed()
         };
         let requirement = |operator: &str, node: &str| json!({"key": "spec.nodeName", "operator": operator, "values": [node]});
         let any = json!({"key": "spec.nodeName", "operator": "Exists"});

@@ -149,16 +149,16 @@ async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<()
         let object = split.as_ref().unwrap_or(object).to_string();
         return is_made(key, send(handle, Method::POST, &key.path(namespace, ""), Bytes::from(object)).await?);
     }
-    let mended = match *key {
+    let repaired = match *key {
         CONFIG_MAPS => aggregation::reconciled(&found, object),
         SERVICE_CIDRS => with_second_network(&found, object),
         FLOW_SCHEMAS | PRIORITY_LEVEL_CONFIGURATIONS => flow_control::restored(key.kind, &found),
         _ if key.group == "rbac.authorization.k8s.io" => roles::reconciled(&found, object),
         _ => None,
     };
-    match mended {
+    match repaired {
         // A conflict with a concurrent update is an error, so that the caller retries.
-        Some(mended) => match send(handle, Method::PUT, &path, Bytes::from(mended.to_string())).await? {
+        Some(repaired) => match send(handle, Method::PUT, &path, Bytes::from(repaired.to_string())).await? {
             (200, _) => Ok(()),
             (_, answer) => Err(answer["message"].to_string()),
         },
@@ -221,9 +221,9 @@ fn service_cidr(networks: ServiceNetworks) -> (ResourceKey, Value) {
 /// Adds the secondary range when a cluster becomes dual-stack. Any other mismatch is left to the administrator.
 fn with_second_network(found: &Value, wanted: &Value) -> Option<Value> {
     let (have, want) = (found["spec"]["cidrs"].as_array()?, wanted["spec"]["cidrs"].as_array()?);
-    let mut mended = found.clone();
-    mended["spec"]["cidrs"] = json!(want);
-    (have.len() == 1 && want.len() == 2 && have[0] == want[0]).then_some(mended)
+    let mut repaired = found.clone();
+    repaired["spec"]["cidrs"] = json!(want);
+    (have.len() == 1 && want.len() == 2 && have[0] == want[0]).then_some(repaired)
 }
 
 /// The built-in Services: `kubernetes` at the first address of the primary range, `kube-dns` at the tenth.

@@ -27,15 +27,15 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// Periodically recreates missing objects until cancelled.
 pub async fn run(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) {
     let options = &handle.server().options;
-    let (objects, mut told) = (objects(options), options.trust.config_map());
+    let (objects, mut trust_map) = (objects(options), options.trust.config_map());
     while cancel.run_until_cancelled(tokio::time::sleep(PERIOD.mul_f64(rand::random_range(0.9..1.1)))).await.is_some() {
         cancel.run_until_cancelled(restore_missing(&handle, &objects)).await;
         let trusted = options.trust.renewed(&tls.now()).config_map();
-        if trusted == told && is_there(&handle, &trusted) {
+        if trusted == trust_map && is_there(&handle, &trusted) {
             continue;
         }
         if cancel.run_until_cancelled(make(&handle, &trusted)).await == Some(true) {
-            told = trusted;
+            trust_map = trusted;
         }
     }
 }

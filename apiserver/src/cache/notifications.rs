@@ -30,12 +30,12 @@ impl Subscribers {
     /// Notifies the subscribers of every kind that has changed.
     pub(super) fn wake(&self) {
         self.0.lock().retain_mut(|follower| {
-            let mut has_news = false;
+            let mut has_changes = false;
             for (cache, seen) in &mut follower.caches {
                 let version = Some(cache.version());
-                has_news |= std::mem::replace(seen, version) != version;
+                has_changes |= std::mem::replace(seen, version) != version;
             }
-            !has_news || follower.wake.send(()).is_ok()
+            !has_changes || follower.wake.send(()).is_ok()
         });
     }
 }
@@ -77,12 +77,12 @@ mod tests {
     async fn subscriber_is_notified_only_for_its_kinds() {
         let handle = testing::server().await;
         let storage = &handle.server().storage;
-        let mut news = storage.caches.changes_of(&[SECRETS]);
+        let mut changes = storage.caches.changes_of(&[SECRETS]);
         for (plural, name, wakes) in [("configmaps", "a", true), ("configmaps", "b", false), ("secrets", "c", true)] {
             let (path, object) = (format!("/api/v1/namespaces/default/{plural}"), json!({"metadata": {"name": name}}));
             assert_eq!(testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await.0, 201);
             storage.catch_up().await.unwrap();
-            assert_eq!(news.changed().now_or_never().is_some(), wakes, "{name}");
+            assert_eq!(changes.changed().now_or_never().is_some(), wakes, "{name}");
         }
     }
 }

@@ -72,21 +72,21 @@ impl Versions {
 
     /// Returns the cached conversion, joins one in flight, or starts one with `ask`.
     pub async fn get_or_convert(&self, served: &Served, ask: impl FnOnce() -> Conversion) -> ConversionResult {
-        let question = {
+        let request = {
             let mut known = self.0.lock();
             let under_way = match known.iter().find(|known| known.is(served)).map(|known| &known.state) {
                 Some(State::Converted(object)) => return Ok(Arc::clone(object)),
-                Some(State::InFlight(question)) => question.upgrade().filter(|question| question.peek().is_none()),
+                Some(State::InFlight(request)) => request.upgrade().filter(|request| request.peek().is_none()),
                 None => None,
             };
             under_way.unwrap_or_else(|| {
-                let question: Shared<Conversion> = ask().shared();
-                if let Some(asked) = question.downgrade() {
-                    set(&mut known, served, State::InFlight(asked));
+                let request: Shared<Conversion> = ask().shared();
+                if let Some(in_flight) = request.downgrade() {
+                    set(&mut known, served, State::InFlight(in_flight));
                 }
-                question
+                request
             })
         };
-        question.await
+        request.await
     }
 }

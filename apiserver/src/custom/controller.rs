@@ -39,7 +39,7 @@ const MANAGER: &str = "kube-apiserver";
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let Some(resource) = registry::of(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
     let Some(cache) = handle.server().storage.caches.of(resource) else { return };
-    let mut news = handle.server().storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
+    let mut updates = handle.server().storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
     let (mut overview, mut seen, mut unfinished) = (Overview::default(), None, false);
     loop {
         let changes = cache.version();
@@ -48,7 +48,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
             let definitions = overview.update(&cache.snapshot());
             unfinished = !sync(&handle, resource, &definitions, &mut overview).await;
         }
-        if cancel.run_until_cancelled(news.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+        if cancel.run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
             return;
         }
         if unfinished {

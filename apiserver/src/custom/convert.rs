@@ -219,11 +219,11 @@ mod tests {
     fn webhook_response_is_validated_and_protected_metadata_restored() {
         let original =
             json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "x", "generation": 3, "labels": {"a": "1"}}});
-        let asked = review::build_request(&json!({"conversionReviewVersions": ["v1"]}), "u", "g/v2", &[&original]).unwrap();
+        let request = review::build_request(&json!({"conversionReviewVersions": ["v1"]}), "u", "g/v2", &[&original]).unwrap();
         let answered = |objects: Value, result: Value| {
             let response = json!({"uid": "u", "result": result, "convertedObjects": objects});
             let answer = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "ConversionReview", "response": response});
-            review::converted(&asked, &answer)
+            review::converted(&request, &answer)
         };
         let success = json!({"status": "Success"});
         let object = |metadata: Value| json!({"apiVersion": "g/v2", "kind": "K", "metadata": metadata, "spec": 1});

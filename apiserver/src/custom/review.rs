@@ -52,13 +52,13 @@ pub fn build_request(webhook: &Value, uid: &str, wanted: &str, objects: &[&Value
 pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>, String> {
     let request = &review["request"];
     let (uid, wanted) = (request["uid"].as_str().unwrap_or_default(), request["desiredAPIVersion"].as_str().unwrap_or_default());
-    let asked = request["objects"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let requested = request["objects"].as_array().map(Vec::as_slice).unwrap_or_default();
     check_response(review, answer, uid).map_err(|why| format!("failed: {why}"))?;
     let objects = answer["response"]["convertedObjects"].as_array().cloned().unwrap_or_default();
-    if objects.len() != asked.len() {
-        return Err(format!("returned {} objects, expected {}", objects.len(), asked.len()));
+    if objects.len() != requested.len() {
+        return Err(format!("returned {} objects, expected {}", objects.len(), requested.len()));
     }
-    let is_list = asked.len() > 1;
+    let is_list = requested.len() > 1;
     let restore = |(index, (object, original)): (usize, (Value, &Value))| {
         let at = |what: &str| if is_list { format!("{what} at index {index}") } else { what.to_owned() };
         check_kind(wanted, &object, original).map_err(|why| {
@@ -69,7 +69,7 @@ pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>, String> {
         restored(object, original)
             .map_err(|why| format!("returned invalid {}: {why}", at(if is_list { "metadata in object" } else { "metadata" })))
     };
-    objects.into_iter().zip(asked).enumerate().map(restore).collect()
+    objects.into_iter().zip(requested).enumerate().map(restore).collect()
 }
 
 /// Checks that the response matches the request and reports success. For v1beta1, only success is checked.

@@ -35,7 +35,7 @@ pub enum ConfigError {
     )]
     Kind { kind: String, version: String },
     /// Field validation failed.
-    #[error("encryption configuration: {}", words(.0))]
+    #[error("encryption configuration: {}", join_errors(.0))]
     Invalid(Vec<FieldError>),
     /// An earlier wildcard rule makes a later rule unreachable.
     #[error("encryption configuration: resource {0:?} is masked by earlier rule {1:?}")]

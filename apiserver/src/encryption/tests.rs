@@ -230,8 +230,8 @@ async fn wildcard_rules_cover_unlisted_resources() {
 
 #[tokio::test]
 async fn changed_file_is_reloaded_and_invalid_file_is_ignored() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("encryption.yaml");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("encryption.yaml");
     let write = |rules: &[Value]| std::fs::write(&path, configuration(rules)).unwrap();
     let one = || rule(&["secrets"], &[keys("aescbc", &[("one", 1)])]);
     write(&[one()]);

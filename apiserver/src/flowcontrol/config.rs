@@ -155,8 +155,8 @@ impl PathRule {
     fn covers(&self, info: &RequestInfo) -> bool {
         // A path also matches its subpaths, with or without a trailing `*`.
         let under = |own: &String| {
-            let folder = own.trim_end_matches('*').trim_end_matches('/');
-            info.path.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
+            let directory = own.trim_end_matches('*').trim_end_matches('/');
+            info.path.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'))
         };
         has(&self.verbs, &info.verb) && (has(&self.urls, &info.path) || self.urls.iter().any(under))
     }

@@ -27,7 +27,7 @@ const CONDITION: &str = "Dangling";
 pub async fn run(server: &ApiServer, cancel: CancellationToken) {
     let followed = [FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS].map(|key| server.storage.caches.of(registry::of(&key)?));
     let [Some(schemas), Some(levels)] = followed else { return };
-    let mut news = server.storage.caches.changes_of(&[FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]);
+    let mut changes = server.storage.caches.changes_of(&[FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]);
     let (mut seen, mut unfinished) = (None, false);
     loop {
         let versions = (schemas.version(), levels.version());
@@ -36,7 +36,7 @@ pub async fn run(server: &ApiServer, cancel: CancellationToken) {
             let names: BTreeSet<String> = values(&levels).iter().map(|level| meta::name(level).to_owned()).collect();
             unfinished = !sync_all(server, &values(&schemas), &names).await;
         }
-        if cancel.run_until_cancelled(news.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+        if cancel.run_until_cancelled(changes.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
             return;
         }
     }
@@ -90,10 +90,11 @@ fn is_due(schema: &Value, levels: &BTreeSet<String>) -> bool {
 }
 
 fn set_dangling(schema: &mut Value, levels: &BTreeSet<String>, now: Timestamp) {
-    let mut told: Value = condition(schema, levels).into_iter().map(|(field, value)| (field.to_owned(), json!(value))).collect();
-    told["lastTransitionTime"] = json!(meta::time(now));
+    let mut fields: Value =
+        condition(schema, levels).into_iter().map(|(field, value)| (field.to_owned(), json!(value))).collect();
+    fields["lastTransitionTime"] = json!(meta::time(now));
     let others = conditions(schema).filter(|found| found["type"] != CONDITION).cloned();
-    schema["status"]["conditions"] = others.chain([told]).collect();
+    schema["status"]["conditions"] = others.chain([fields]).collect();
 }
 
 #[cfg(test)]

@@ -129,9 +129,9 @@ impl Dispatcher {
         let (mut permit, turn) = self.admit_or_enqueue(class, seats, flow).map_err(refuse)?;
         if let Some(turn) = turn {
             let _waits = self.metrics.waits(class);
-            let mut patience = WaitGuard { dispatcher: self, class, began, is_over: false };
+            let mut guard = WaitGuard { dispatcher: self, class, began, is_over: false };
             let turn = tokio::time::timeout(WAIT_MAX, turn).await;
-            patience.is_over = true;
+            guard.is_over = true;
             if !matches!(turn, Ok(Ok(()))) {
                 return Err(refuse(Refusal::TimeOut));
             }

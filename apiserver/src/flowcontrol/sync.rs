@@ -25,9 +25,9 @@ pub fn start(caches: Arc<Caches>, gate: Arc<Dispatcher>, cancel: CancellationTok
 async fn sync_loop(caches: &Caches, gate: &Dispatcher) {
     let keys = [PRIORITY_LEVEL_CONFIGURATIONS, FLOW_SCHEMAS];
     let followed: Vec<Arc<ResourceCache>> = keys.iter().filter_map(|key| caches.of(registry::of(key)?)).collect();
-    let mut news = caches.changes_of(&keys);
+    let mut changes = caches.changes_of(&keys);
     loop {
-        news.changed().await;
+        changes.changed().await;
         let objects: Vec<Value> = followed
             .iter()
             .flat_map(|cache| cache.snapshot().values().map(|object| object.encoded.value()).collect::<Vec<_>>())

@@ -59,7 +59,7 @@ impl<'a> Allocation<'a> {
     /// Assigns missing cluster IPs and node ports, and returns the keys that the write claims and releases. Syncs the cache
     /// before rejecting, in case a ServiceCIDR is new.
     pub async fn guard(&self, service: &mut Value, old: Option<&Value>) -> Result<Guard, Status> {
-        let asked = service.clone();
+        let requested = service.clone();
         // Fast path: with few keys, the transaction itself checks that they are free.
         if let Ok(guard) = self.choose(service, old, &self.ports)
             && guard.take.len() <= if self.is_dry_run { 0 } else { Guard::UNSEEN_MAX }
@@ -68,7 +68,7 @@ impl<'a> Allocation<'a> {
         }
         self.server.storage.catch_up().await?;
         let (ports, seen) = self.allocated_ports().await?;
-        *service = asked;
+        *service = requested;
         let guard = self.choose(service, old, &ports)?;
         let taken = guard.take.iter().filter(|claim| ports.contains(&claim.key));
         let refusals: Vec<AllocationError> = taken.filter_map(|claim| claim.refusal.clone()).collect();

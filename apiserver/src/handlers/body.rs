@@ -37,17 +37,17 @@ where
 {
     let reading = async {
         let Some(first) = next_chunk(&mut body).await? else { return Ok(Bytes::new()) };
-        let Some(mut piece) = next_chunk(&mut body).await? else { return within_limit(first.len()).map(|()| first) };
+        let Some(mut chunk) = next_chunk(&mut body).await? else { return within_limit(first.len()).map(|()| first) };
         // Reserving the declared length is safe: the OS commits memory only as it is written.
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX).min(BODY_BYTES_MAX);
-        let mut whole = Vec::with_capacity(first.len() + piece.len() + announced);
+        let mut whole = Vec::with_capacity(first.len() + chunk.len() + announced);
         whole.extend_from_slice(&first);
         drop(first);
         loop {
-            within_limit(whole.len() + piece.len())?;
-            whole.extend_from_slice(&piece);
+            within_limit(whole.len() + chunk.len())?;
+            whole.extend_from_slice(&chunk);
             match next_chunk(&mut body).await? {
-                Some(next) => piece = next,
+                Some(next) => chunk = next,
                 None => return Ok(Bytes::from(whole)),
             }
         }
@@ -88,10 +88,10 @@ where
 {
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Status::bad_request(error.to_string()))?;
-        if let Ok(piece) = frame.into_data()
-            && !piece.is_empty()
+        if let Ok(chunk) = frame.into_data()
+            && !chunk.is_empty()
         {
-            return Ok(Some(piece));
+            return Ok(Some(chunk));
         }
     }
     Ok(None)
@@ -223,7 +223,7 @@ mod tests {
 
     #[tokio::test]
     async fn body_size_limit_is_independent_of_chunking() {
-        for (pieces, length, code) in [
+        for (chunks, length, code) in [
             (0, 0, None),
             (1, 5, None),
             (3, 5, None),
@@ -232,11 +232,11 @@ mod tests {
             (3, BODY_BYTES_MAX / 3, None),
             (4, BODY_BYTES_MAX / 3, Some(413)),
         ] {
-            let piece = Bytes::from(vec![b'x'; length]);
-            let frames = (0..pieces).map(move |_| Ok::<_, std::convert::Infallible>(Frame::data(piece.clone())));
+            let chunk = Bytes::from(vec![b'x'; length]);
+            let frames = (0..chunks).map(move |_| Ok::<_, std::convert::Infallible>(Frame::data(chunk.clone())));
             let read = receive(StreamBody::new(futures::stream::iter(frames))).await;
-            assert_eq!(read.as_ref().err().map(|status| status.code), code, "{pieces} chunks of {length} bytes");
-            assert!(read.is_err() || read.is_ok_and(|read| read.len() == pieces * length), "{pieces} chunks of {length} bytes");
+            assert_eq!(read.as_ref().err().map(|status| status.code), code, "{chunks} chunks of {length} bytes");
+            assert!(read.is_err() || read.is_ok_and(|read| read.len() == chunks * length), "{chunks} chunks of {length} bytes");
         }
     }
 

@@ -169,7 +169,7 @@ pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: Incl
     if accepted.encoding == Encoding::Protobuf
         && let Some(parts) = protobuf_pieces(resource, page, &accepted.form, &metadata)
     {
-        return Ok(response::of_pieces(StatusCode::OK, accepted.encoding.media_type(), parts));
+        return Ok(response::of_chunks(StatusCode::OK, accepted.encoding.media_type(), parts));
     }
     let objects = page.objects.iter().map(|object| &object.encoded);
     let parts = match &accepted.form {
@@ -193,7 +193,7 @@ pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: Incl
         return value_in(StatusCode::OK, &list, accepted);
     }
     // Also the fallback when protobuf was requested but is unavailable.
-    Ok(response::of_pieces(StatusCode::OK, Encoding::Json.media_type(), parts))
+    Ok(response::of_chunks(StatusCode::OK, Encoding::Json.media_type(), parts))
 }
 
 fn json_pieces(resource: &Resource, page: &Page) -> Vec<Bytes> {

@@ -148,7 +148,7 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
         let object = transaction.take_object();
         let mut before = scale_of(resource, &object);
         managed::to_scale(&object, &owned_path(resource), &mut before);
-        let asked = match &change {
+        let requested = match &change {
             Change::Update(scale) => Ok(scale.clone()),
             Change::Patch(kind) => {
                 let patched = patch::apply(*kind, &before, &call.body, expected.type_, options.validation);
@@ -159,11 +159,11 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
             }
             Change::Apply(applied, target) => applied.onto(Some(&before), target, &call.warnings),
         };
-        let asked = asked.and_then(|mut scale| {
+        let requested = requested.and_then(|mut scale| {
             write::check_namespace(&mut scale, resource, namespace)?;
             write::check_name(&scale, call).map(|()| scale)
         });
-        let decided = match asked {
+        let decided = match requested {
             Ok(mut scale) => {
                 if !matches!(change, Change::Apply(..)) {
                     let owned = Owned::of(expected.type_);

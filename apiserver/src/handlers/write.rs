@@ -116,8 +116,8 @@ pub async fn create_object(
         Owners::Written(manager) => ownership::created(resource, &mut object, manager, now),
         Owners::Applied => Vec::new(),
     };
-    let (asked, base) = (meta::name(&object).to_owned(), meta::text(&object, "generateName").to_owned());
-    let mut request = Request::of(call, resource, Operation::Create, &asked)?;
+    let (requested, base) = (meta::name(&object).to_owned(), meta::text(&object, "generateName").to_owned());
+    let mut request = Request::of(call, resource, Operation::Create, &requested)?;
     request.generate_name = &base;
     server.admission.mutate(&request, &mut object, &Value::Null).await?;
     call.warnings.extend(dedup_owners(&mut object, true));

@@ -40,11 +40,11 @@ pub fn paths(server: &ApiServer, groups: &Value) -> Vec<String> {
         let named = std::iter::once(&group["name"]).chain(versions.map(|version| &version["groupVersion"]));
         paths.extend(named.filter_map(Value::as_str).map(|name| format!("/apis/{name}")));
     }
-    for (question, checks) in
+    for (endpoint, checks) in
         [("healthz", health::health(server)), ("livez", health::liveness(server)), ("readyz", health::readiness(server))]
     {
-        paths.push(format!("/{question}"));
-        paths.extend(checks.iter().map(|(check, _)| format!("/{question}/{check}")));
+        paths.push(format!("/{endpoint}"));
+        paths.extend(checks.iter().map(|(check, _)| format!("/{endpoint}/{check}")));
     }
     paths.sort();
     paths

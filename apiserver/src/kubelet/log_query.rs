@@ -60,9 +60,9 @@ mod tests {
 
     #[test]
     fn log_options_are_normalized_for_the_kubelet() {
-        let told = read("follow&previous=0&timestamps=yes&tailLines=0&sinceTime=2026-01-02T03:04:05%2B01:00&pretty=1").unwrap();
+        let parsed = read("follow&previous=0&timestamps=yes&tailLines=0&sinceTime=2026-01-02T03:04:05%2B01:00&pretty=1").unwrap();
         let expected = [("follow", "true"), ("timestamps", "true"), ("tailLines", "0"), ("sinceTime", "2026-01-02T02:04:05Z")];
-        assert_eq!(told, expected.map(|(name, value)| (name, value.to_owned())));
+        assert_eq!(parsed, expected.map(|(name, value)| (name, value.to_owned())));
     }
 
     #[test]

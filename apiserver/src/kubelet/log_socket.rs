@@ -36,8 +36,8 @@ fn protocol(headers: &HeaderMap) -> Result<&'static str, Status> {
     known.ok_or_else(|| Status::bad_request(format!("unable to upgrade: no common protocol of {offered:?}")))
 }
 
-fn message(protocol: &str, piece: Bytes) -> Message {
-    if protocol == BASE64 { Message::text(STANDARD.encode(piece)) } else { Message::Binary(piece) }
+fn message(protocol: &str, chunk: Bytes) -> Message {
+    if protocol == BASE64 { Message::text(STANDARD.encode(chunk)) } else { Message::Binary(chunk) }
 }
 
 /// Upgrades the connection and streams each log chunk as a message.
@@ -55,9 +55,9 @@ pub fn answer(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
         let socket = crate::response::socket::open(connection).await;
         let (mut sink, mut source) = socket.split();
         let send = async {
-            let mut pieces = log.into_data_stream();
-            while let Some(Ok(piece)) = pieces.next().await {
-                if sink.send(message(protocol, piece)).await.is_err() {
+            let mut chunks = log.into_data_stream();
+            while let Some(Ok(chunk)) = chunks.next().await {
+                if sink.send(message(protocol, chunk)).await.is_err() {
                     return;
                 }
             }

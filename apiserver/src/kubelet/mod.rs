@@ -154,13 +154,13 @@ pub fn address_of(node: &Value, types: &[String]) -> Option<(String, u16)> {
 }
 
 /// Validates the requested container name, or defaults to the pod's only container.
-fn container(pod: &Value, asked: &str) -> Result<String, Status> {
+fn container(pod: &Value, requested: &str) -> Result<String, Status> {
     let lists = ["initContainers", "containers", "ephemeralContainers"].map(|list| pod["spec"][list].as_array());
     let names: Vec<&str> = lists.into_iter().flatten().flatten().filter_map(|one| one["name"].as_str()).collect();
     let name = meta::name(pod);
     match pod["spec"]["containers"].as_array().map(Vec::as_slice) {
-        _ if names.contains(&asked) => Ok(asked.to_owned()),
-        _ if !asked.is_empty() => Err(Status::bad_request(format!("container {asked} is not valid for pod {name}"))),
+        _ if names.contains(&requested) => Ok(requested.to_owned()),
+        _ if !requested.is_empty() => Err(Status::bad_request(format!("container {requested} is not valid for pod {name}"))),
         Some([only]) => Ok(text(only, "/name").to_owned()),
         _ => {
             let names = names.join(" ");
@@ -210,16 +210,16 @@ fn unreachable_status(what: &str, why: &str) -> Status {
 }
 
 /// Converts a kubelet's error response for a log request to a Status.
-fn no_log(code: StatusCode, said: &str, pod: &str) -> Status {
+fn no_log(code: StatusCode, message: &str, pod: &str) -> Status {
     let (reason, words) = match code.as_u16() {
-        400 => return Status::bad_request(said),
-        500 => return Status::internal_error(said),
+        400 => return Status::bad_request(message),
+        500 => return Status::internal_error(message),
         401 => ("Unauthorized", "the server has asked for the client to provide credentials".to_owned()),
-        403 => ("Forbidden", said.to_owned()),
+        403 => ("Forbidden", message.to_owned()),
         404 => ("NotFound", "the server could not find the requested resource".to_owned()),
         503 => ("ServiceUnavailable", "the server is currently unable to handle the request".to_owned()),
         code if code > 500 => {
-            ("InternalError", format!("an error on the server ({said:?}) has prevented the request from succeeding"))
+            ("InternalError", format!("an error on the server ({message:?}) has prevented the request from succeeding"))
         }
         code => ("", format!("the server responded with the status code {code} but did not return more information")),
     };
@@ -283,7 +283,7 @@ pub async fn session(server: &ApiServer, call: &Call, kind: &str, options: &Valu
     let container = container(&pod, text(options, "/container"))?;
     let target = target(server, &pod).await?;
     let streams = [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")];
-    let streams = streams.into_iter().filter(|(name, _)| options[name] == true).map(|(_, told)| (told, "1".to_owned()));
+    let streams = streams.into_iter().filter(|(name, _)| options[name] == true).map(|(_, parameter)| (parameter, "1".to_owned()));
     let words = options["command"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let query: Vec<_> = streams.chain(words.map(|word| ("command", word.to_owned()))).collect();
     let path = format!("/{kind}/{}/{}/{container}", target.namespace, target.pod);
@@ -405,11 +405,11 @@ mod tests {
 
     #[test]
     fn kubelet_log_errors_map_to_kubernetes_messages() {
-        let told = |code: u16, said: &str| no_log(StatusCode::from_u16(code).unwrap(), said, "p").message;
-        assert_eq!(told(400, "container \"c\" is waiting"), "container \"c\" is waiting");
-        assert_eq!(told(500, "no disk"), "Internal error occurred: no disk");
-        assert_eq!(told(404, "pod \"p\" does not exist"), "the server could not find the requested resource ( pods/log p)");
-        assert_eq!(told(401, ""), "the server has asked for the client to provide credentials ( pods/log p)");
+        let error_of = |code: u16, error_text: &str| no_log(StatusCode::from_u16(code).unwrap(), error_text, "p").message;
+        assert_eq!(error_of(400, "container \"c\" is waiting"), "container \"c\" is waiting");
+        assert_eq!(error_of(500, "no disk"), "Internal error occurred: no disk");
+        assert_eq!(error_of(404, "pod \"p\" does not exist"), "the server could not find the requested resource ( pods/log p)");
+        assert_eq!(error_of(401, ""), "the server has asked for the client to provide credentials ( pods/log p)");
     }
 
     #[tokio::test]

@@ -156,11 +156,11 @@ impl Requests {
 
     /// Returns a request's series. Unserved resources get empty labels, so that clients cannot inflate cardinality.
     pub(crate) fn of(&self, info: &RequestInfo, headers: &HeaderMap, is_served: bool) -> Arc<Series> {
-        let asked = RequestLabels::of(info, headers, is_served);
-        if let Some(series) = self.known.read().get(&asked) {
+        let labels = RequestLabels::of(info, headers, is_served);
+        if let Some(series) = self.known.read().get(&labels) {
             return Arc::clone(series);
         }
-        let request = &asked.request;
+        let request = &labels.request;
         if DEPRECATED
             .iter()
             .any(|key| (key.group, key.version, key.plural) == (&*request.group, &*request.version, &*request.resource))
@@ -170,9 +170,9 @@ impl Requests {
         }
         let new = || {
             let (seconds, bytes) = (OnceLock::new(), OnceLock::new());
-            Arc::new(Series { asked: asked.clone(), seconds, bytes, answers: Mutex::default() })
+            Arc::new(Series { asked: labels.clone(), seconds, bytes, answers: Mutex::default() })
         };
-        Arc::clone(self.known.write().entry(asked.clone()).or_insert_with(new))
+        Arc::clone(self.known.write().entry(labels.clone()).or_insert_with(new))
     }
 
     /// Records a response as it starts. `bytes` is its length, if known.

@@ -152,20 +152,20 @@ impl Connections {
         target: &Target,
         identity: Option<&Identity>,
         config: impl FnOnce() -> Result<Option<Arc<ClientConfig>>, String>,
-        question: Request<Full<Bytes>>,
+        request: Request<Full<Bytes>>,
         until: Instant,
     ) -> Result<Answer, String> {
         let addresses = self.in_order(addresses);
         let first = Server::of(addresses.first().map_or("", String::as_str), target, identity);
         if let Some(open) = self.take(&first) {
-            match self.exchange(first, open, question.clone(), until).await {
+            match self.exchange(first, open, request.clone(), until).await {
                 Err(Failure::Ended(_)) => {}
                 Err(Failure::Other(error)) => return Err(error),
                 Ok(answer) => return Ok(answer),
             }
         }
         let (address, open) = self.open(&addresses, target, config()?).await?;
-        let answer = self.exchange(Server::of(&address, target, identity), open, question, until).await;
+        let answer = self.exchange(Server::of(&address, target, identity), open, request, until).await;
         answer.map_err(|(Failure::Ended(error) | Failure::Other(error))| error)
     }
 
@@ -174,10 +174,10 @@ impl Connections {
         &self,
         server: Server,
         mut open: Open<Full<Bytes>>,
-        question: Request<Full<Bytes>>,
+        request: Request<Full<Bytes>>,
         until: Instant,
     ) -> Result<Answer, Failure> {
-        let Ok(answer) = timeout_at(until, exchange(&mut open.sender, question)).await else {
+        let Ok(answer) = timeout_at(until, exchange(&mut open.sender, request)).await else {
             self.mark_unresponsive(&server.address);
             return Err(Failure::Other("context deadline exceeded".to_owned()));
         };
@@ -187,10 +187,10 @@ impl Connections {
     }
 }
 
-async fn exchange(sender: &mut SendRequest<Full<Bytes>>, question: Request<Full<Bytes>>) -> Result<Answer, Failure> {
+async fn exchange(sender: &mut SendRequest<Full<Bytes>>, request: Request<Full<Bytes>>) -> Result<Answer, Failure> {
     let ended = |error: hyper::Error| Failure::Ended(transport_error(&error));
     sender.ready().await.map_err(ended)?;
-    let answer = sender.send_request(question).await;
+    let answer = sender.send_request(request).await;
     let answer = answer.map_err(|error| if error.is_parse() { Failure::Other(error.to_string()) } else { ended(error) })?;
     let (head, body) = answer.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| Failure::Other(error.to_string()))?;
@@ -232,8 +232,8 @@ mod tests {
 
     async fn ask(connections: &Connections, addresses: Vec<String>, time: Duration) -> Result<Answer, String> {
         let target = Target::of_client_config(&serde_json::json!({"url": "http://x"})).unwrap();
-        let question = Request::post("/").header("host", "x").body(Full::default()).unwrap();
-        connections.ask(addresses, &target, None, || Ok(None), question, Instant::now() + time).await
+        let request = Request::post("/").header("host", "x").body(Full::default()).unwrap();
+        connections.ask(addresses, &target, None, || Ok(None), request, Instant::now() + time).await
     }
 
     #[tokio::test]
@@ -267,8 +267,8 @@ mod tests {
         let key = Server::of(&address, &target, None);
         let (_, mut open) = connections.open(&[address], &target, None).await.unwrap();
         for _ in 0..3 {
-            let question = Request::post("/").header("host", "x").body(Full::<Bytes>::default()).unwrap();
-            let answer = open.sender.send_request(question).await.unwrap();
+            let request = Request::post("/").header("host", "x").body(Full::<Bytes>::default()).unwrap();
+            let answer = open.sender.send_request(request).await.unwrap();
             connections.keep_when_read(key.clone(), open);
             answer.into_body().collect().await.unwrap();
             open = eventually(async || connections.take(&key)).await;

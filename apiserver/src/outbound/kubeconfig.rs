@@ -196,14 +196,14 @@ mod tests {
     #[tokio::test]
     async fn only_temporary_failures_are_retried() {
         for (code, expected) in [(500, 2), (503, 1)] {
-            let asked = Arc::new(AtomicUsize::new(0));
-            let count = Arc::clone(&asked);
+            let calls = Arc::new(AtomicUsize::new(0));
+            let count = Arc::clone(&calls);
             let webhook = Extension::start(&["localhost"], None, move |_| {
                 let is_first = count.fetch_add(1, Ordering::SeqCst) == 0;
                 async move { answer_json(if is_first { code } else { 200 }, &serde_json::json!({})) }
             });
             let answer = webhook.await.in_kubeconfig("/").ask(&Value::Null, Duration::from_secs(60)).await;
-            assert_eq!((answer.is_ok(), asked.load(Ordering::SeqCst)), (expected == 2, expected), "{code}");
+            assert_eq!((answer.is_ok(), calls.load(Ordering::SeqCst)), (expected == 2, expected), "{code}");
         }
     }
 

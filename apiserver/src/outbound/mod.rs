@@ -350,9 +350,9 @@ fn read(body: &[u8]) -> Result<Value, String> {
 
 /// Returns the message from an error response's Status body, falling back to a generic message for the status code.
 fn refusal(code: u16, body: &str) -> String {
-    let said: Status = serde_json::from_str(body).unwrap_or_default();
-    if said.kind == "Status" && said.status != "Success" && !said.message.is_empty() {
-        return said.message;
+    let parsed: Status = serde_json::from_str(body).unwrap_or_default();
+    if parsed.kind == "Status" && parsed.status != "Success" && !parsed.message.is_empty() {
+        return parsed.message;
     }
     match code {
         400 => format!("the server rejected our request for an unknown reason: {}", body.trim()),

@@ -23,18 +23,18 @@ impl<K, V> Default for TtlCache<K, V> {
 
 impl<K: Eq + Hash, V: Clone> TtlCache<K, V> {
     /// Returns the value unless it has expired.
-    pub fn get(&self, question: &K, now: Instant) -> Option<V> {
-        self.0.lock().get(question).filter(|(end, _)| *end > now).map(|(_, answer)| answer.clone())
+    pub fn get(&self, key: &K, now: Instant) -> Option<V> {
+        self.0.lock().get(key).filter(|(end, _)| *end > now).map(|(_, answer)| answer.clone())
     }
 
     /// Caches a value with the TTL `good_for`, unless the cache is full.
-    pub fn insert(&self, question: K, answer: V, good_for: Duration, now: Instant) {
+    pub fn insert(&self, key: K, answer: V, good_for: Duration, now: Instant) {
         let mut answers = self.0.lock();
         if answers.len() >= ENTRIES_MAX {
             answers.retain(|_, (end, _)| *end > now);
         }
         if answers.len() < ENTRIES_MAX {
-            answers.insert(question, (now + good_for, answer));
+            answers.insert(key, (now + good_for, answer));
         }
     }
 }
@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn expired_entries_free_capacity() {
         let (remembered, now, minute) = (TtlCache::default(), Instant::now(), Duration::from_secs(60));
-        (0..ENTRIES_MAX).for_each(|question| remembered.insert(question, "early", minute, now));
+        (0..ENTRIES_MAX).for_each(|key| remembered.insert(key, "early", minute, now));
         remembered.insert(ENTRIES_MAX, "no room", minute, now);
         assert_eq!((remembered.get(&0, now), remembered.get(&ENTRIES_MAX, now)), (Some("early"), None));
         let later = now + minute;

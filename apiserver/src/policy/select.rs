@@ -120,14 +120,14 @@ async fn parameters(context: &Context, policy: &Value, binding: &Value, request:
         format!("failed to configure policy: failed to find resource referenced by paramKind: '{api_version}, Kind={kind}'")
     })?;
     let binding_fails = |why: &str| Err(format!("failed to configure binding: {why}"));
-    let asked = request.shown_namespace();
+    let requested = request.shown_namespace();
     let namespace = match (resource.key.namespaced, text(reference, "namespace")) {
         (false, own) if own.is_empty() => own,
         (false, _) => return binding_fails("paramRef.namespace must not be provided for a cluster-scoped `paramKind`"),
-        (true, own) if own.is_empty() && asked.is_empty() => {
+        (true, own) if own.is_empty() && requested.is_empty() => {
             return binding_fails("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources");
         }
-        (true, own) if own.is_empty() => asked.to_owned(),
+        (true, own) if own.is_empty() => requested.to_owned(),
         (true, own) => own,
     };
     let cache = context.storage.caches.of(resource).ok_or("params are not cached")?;

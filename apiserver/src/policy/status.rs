@@ -24,7 +24,7 @@ const RETRY: Duration = Duration::from_millis(500);
 pub async fn run(storage: Storage, cancel: CancellationToken) {
     let Some(resource) = registry::of(&VALIDATING_ADMISSION_POLICIES) else { return };
     let Some(cache) = storage.caches.of(resource) else { return };
-    let mut news = storage.caches.changes_of(&[VALIDATING_ADMISSION_POLICIES]);
+    let mut updates = storage.caches.changes_of(&[VALIDATING_ADMISSION_POLICIES]);
     let (mut seen, mut unfinished) = (None, false);
     loop {
         let changes = cache.version();
@@ -39,7 +39,7 @@ pub async fn run(storage: Storage, cancel: CancellationToken) {
                 }
             }
         }
-        if cancel.run_until_cancelled(news.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+        if cancel.run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
             return;
         }
     }

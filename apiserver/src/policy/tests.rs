@@ -260,8 +260,8 @@ async fn mutation_cannot_change_csr_requester() {
     let key = rcgen::KeyPair::generate().unwrap();
     let pem = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
     let spec = json!({ "request": BASE64_STANDARD.encode(pem), "signerName": "example.com/a", "usages": ["client auth"] });
-    let asked = json!({ "metadata": { "name": "a" }, "spec": spec });
-    let made = post(&handle, "/apis/certificates.k8s.io/v1/certificatesigningrequests", &asked).await.json();
+    let requested = json!({ "metadata": { "name": "a" }, "spec": spec });
+    let made = post(&handle, "/apis/certificates.k8s.io/v1/certificatesigningrequests", &requested).await.json();
     assert_eq!(made["spec"]["username"], json!(UserInfo::apiserver().name), "{made}");
 }
 

@@ -63,8 +63,8 @@ fn evaluate_policy(policy: &Value, base: &BTreeMap<String, CelValue>, params: &V
         Ok(false) | Err(_) => return Verdict::default(),
     }
     let refusals = evaluate_validations(policy, &scope, ignores);
-    let (annotations, mistake) = annotations::texts(policy, &scope, ignores);
-    Verdict { refusals, annotations, annotation_error: mistake }
+    let (annotations, problem) = annotations::texts(policy, &scope, ignores);
+    Verdict { refusals, annotations, annotation_error: problem }
 }
 
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {
@@ -200,8 +200,8 @@ async fn evaluate_binding(
         }
         annotations.add(bound.policy_name(), verdict.annotations);
         // A failed audit annotation denies the request regardless of the binding's `validationActions`.
-        if let Some(mistake) = verdict.annotation_error {
-            allowed = allowed.and(Err(denied(request, bound, &Refusal::failed(mistake))));
+        if let Some(problem) = verdict.annotation_error {
+            allowed = allowed.and(Err(denied(request, bound, &Refusal::failed(problem))));
         }
     }
     allowed
@@ -242,8 +242,10 @@ mod tests {
     #[test]
     fn message_expression_result_is_ignored_if_multiline_or_too_long() {
         let longest = "x".repeat(5 * 1024);
-        for (made, told) in [(format!("{longest}\\n"), longest.as_str()), (format!("{longest}x"), "no"), ("a\\nb".into(), "no")] {
-            check(json!({"expression": "false", "message": "no", "messageExpression": format!("'{made}'")}), false, &[told]);
+        for (made, expected) in
+            [(format!("{longest}\\n"), longest.as_str()), (format!("{longest}x"), "no"), ("a\\nb".into(), "no")]
+        {
+            check(json!({"expression": "false", "message": "no", "messageExpression": format!("'{made}'")}), false, &[expected]);
         }
     }
 }

@@ -76,14 +76,14 @@ impl Page {
         let Ok(mut url) = absolute else { return link.to_owned() };
         let Some(host) = url.host_str() else { return link.to_owned() };
         let host = url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
-        let asked = !self.host.is_empty() && host == self.host;
+        let is_same_host = !self.host.is_empty() && host == self.host;
         let own = host == self.source || self.source.rsplit_once(':').is_some_and(|(address, _)| host == address);
-        if !asked && !own {
+        if !is_same_host && !own {
             return link.to_owned();
         }
         let through = self.through(url.path());
         url.set_path(&through);
-        if asked { url.to_string() } else { url[url::Position::BeforePath..].to_owned() }
+        if is_same_host { url.to_string() } else { url[url::Position::BeforePath..].to_owned() }
     }
 
     fn through(&self, path: &str) -> String {

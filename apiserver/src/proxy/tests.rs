@@ -17,10 +17,10 @@ async fn pod(answer: &'static str) -> (u16, tokio::task::JoinHandle<String>) {
     let port = listener.local_addr().unwrap().port();
     let task = tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
-        let mut asked = vec![0; 4096];
-        let length = stream.read(&mut asked).await.unwrap();
+        let mut received = vec![0; 4096];
+        let length = stream.read(&mut received).await.unwrap();
         stream.write_all(answer.as_bytes()).await.unwrap();
-        String::from_utf8_lossy(&asked[..length]).into_owned()
+        String::from_utf8_lossy(&received[..length]).into_owned()
     });
     (port, task)
 }
@@ -37,7 +37,7 @@ fn call(method: Method, path: &str, headers: &[(&'static str, &str)]) -> Call {
 #[tokio::test]
 async fn request_is_forwarded_and_response_links_are_rewritten() {
     let handle = testing::server().await;
-    let (port, asked) = pod(
+    let (port, received) = pod(
         "HTTP/1.1 200 OK\r\nContent-Type: text/html; charset=utf-8\r\nConnection: close\r\nAccess-Control-Allow-Origin: *\r\n\r\n<a href=\"/x\">y</a>",
     )
     .await;
@@ -55,18 +55,18 @@ async fn request_is_forwarded_and_response_links_are_rewritten() {
     assert!(!answer.headers().contains_key("access-control-allow-origin"));
     let body = answer.into_body().collect().await.unwrap().to_bytes();
     assert_eq!(body, "<a href=\"/api/v1/namespaces/default/pods/p/proxy/x\">y</a>");
-    let asked = asked.await.unwrap().to_lowercase();
-    assert!(asked.starts_with("put /some/path?a=b%20c http/1.1\r\n"), "{asked}");
+    let received = received.await.unwrap().to_lowercase();
+    assert!(received.starts_with("put /some/path?a=b%20c http/1.1\r\n"), "{received}");
     for wanted in [
         "x-mine: 1",
         "host: api:6443",
         "x-forwarded-for: 10.0.0.9",
         "x-forwarded-uri: /api/v1/namespaces/default/pods/p/proxy/some/path",
     ] {
-        assert!(asked.contains(wanted), "{wanted}: {asked}");
+        assert!(received.contains(wanted), "{wanted}: {received}");
     }
     for secret in ["secret", "x-hop"] {
-        assert!(!asked.contains(secret), "{asked}");
+        assert!(!received.contains(secret), "{received}");
     }
 }
 

@@ -64,14 +64,14 @@ impl Collector {
     /// address types.
     #[must_use]
     pub fn start(storage: Storage, kubelets: Option<(Arc<KubeletClient>, Vec<String>)>, cancel: CancellationToken) -> Self {
-        let (wanted, mut questions) = mpsc::channel(1);
+        let (wanted, mut requests) = mpsc::channel(1);
         let (publish, found) = watch::channel(Arc::<Snapshot>::default());
         tokio::spawn(async move {
             let mut known: HashMap<String, (Instant, Reading)> = HashMap::new();
             loop {
                 tokio::select! {
                     () = cancel.cancelled() => return,
-                    question = questions.recv() => if question.is_none() { return },
+                    request = requests.recv() => if request.is_none() { return },
                 }
                 if publish.borrow().is_fresh() {
                     continue;

@@ -49,7 +49,7 @@ pub fn compress(request: &http::HeaderMap, response: Response<Body>) -> Response
     announce(&mut head.headers);
     head.headers.remove(header::CONTENT_LENGTH);
     let body = match head.extensions.remove() {
-        Some(Plain(pieces)) => joined(pieces),
+        Some(Plain(chunks)) => joined(chunks),
         None => alone(body),
     };
     Response::from_parts(head, body)
@@ -72,7 +72,7 @@ fn alone(body: Body) -> Body {
     let compressed = futures::stream::try_unfold((body, encoder), async |(mut body, mut encoder)| {
         loop {
             let Some(gzip) = encoder.as_mut() else { return Ok(None) };
-            let piece = match body.frame().await.transpose()? {
+            let chunk = match body.frame().await.transpose()? {
                 Some(frame) => {
                     gzip.write_all(&frame.into_data().unwrap_or_default())?;
                     std::mem::take(gzip.get_mut())
@@ -82,8 +82,8 @@ fn alone(body: Body) -> Body {
                     None => return Ok(None),
                 },
             };
-            if !piece.is_empty() {
-                return Ok::<_, BodyError>(Some((Frame::data(Bytes::from(piece)), (body, encoder))));
+            if !chunk.is_empty() {
+                return Ok::<_, BodyError>(Some((Frame::data(Bytes::from(chunk)), (body, encoder))));
             }
         }
     });
@@ -91,19 +91,19 @@ fn alone(body: Body) -> Body {
 }
 
 /// Compresses the first chunk separately, and shares the rest with concurrent responses.
-fn joined(pieces: Arc<Vec<Bytes>>) -> Body {
-    let first = pieces.first().cloned().unwrap_or_default();
-    let rest = Rest::join(pieces);
+fn joined(chunks: Arc<Vec<Bytes>>) -> Body {
+    let first = chunks.first().cloned().unwrap_or_default();
+    let rest = Rest::join(chunks);
     let compressed = futures::stream::try_unfold(Some(0), move |number| {
         let (first, rest) = (first.clone(), rest.clone());
         async move {
             let Some(number) = number else { return Ok(None) };
-            let (piece, sum) = rest.piece(number).await?;
+            let (chunk, sum) = rest.piece(number).await?;
             if number > 0 && sum.is_none() {
-                return Ok::<_, BodyError>(Some((Frame::data(piece), Some(number + 1))));
+                return Ok::<_, BodyError>(Some((Frame::data(chunk), Some(number + 1))));
             }
             let mut own = if number == 0 { begin(&first)? } else { Vec::new() };
-            own.extend_from_slice(&piece);
+            own.extend_from_slice(&chunk);
             let next = if let Some(sum) = sum {
                 own.extend_from_slice(&end(&first, &sum));
                 None
@@ -135,14 +135,14 @@ fn end(first: &[u8], rest: &Crc) -> [u8; 8] {
 /// Shared compression state for every chunk except the first. Each chunk is compressed lazily by the first response that needs
 /// it.
 struct Rest {
-    pieces: Arc<Vec<Bytes>>,
+    chunks: Arc<Vec<Bytes>>,
     made: RwLock<Made>,
     maker: tokio::sync::Mutex<Compressor>,
 }
 
 #[derive(Default)]
 struct Made {
-    pieces: Vec<Bytes>,
+    chunks: Vec<Bytes>,
     /// Checksum of all shared chunks, set once compression is complete.
     sum: Option<Arc<Crc>>,
 }
@@ -164,12 +164,12 @@ static IN_PROGRESS: LazyLock<InProgress> = LazyLock::new(InProgress::default);
 
 impl Rest {
     /// Joins the compression in progress for the same chunks, or starts a new one.
-    fn join(pieces: Arc<Vec<Bytes>>) -> Arc<Self> {
+    fn join(chunks: Arc<Vec<Bytes>>) -> Arc<Self> {
         let mut hasher = IN_PROGRESS.hasher.build_hasher();
-        pieces.iter().skip(1).for_each(|piece| identity(piece).hash(&mut hasher));
+        chunks.iter().skip(1).for_each(|chunk| identity(chunk).hash(&mut hasher));
         let hash = hasher.finish();
         let mut all = IN_PROGRESS.all.lock();
-        if let Some(rest) = all.get(&hash).and_then(Weak::upgrade).filter(|rest| rest.is_of(&pieces)) {
+        if let Some(rest) = all.get(&hash).and_then(Weak::upgrade).filter(|rest| rest.is_of(&chunks)) {
             return rest;
         }
         all.retain(|_, rest| rest.strong_count() > 0);
@@ -180,17 +180,17 @@ impl Rest {
                 sum: Crc::new(),
                 next: 1,
             }),
-            pieces,
+            chunks,
         });
         all.insert(hash, Arc::downgrade(&rest));
         rest
     }
 
-    /// Whether `pieces` matches these chunks, ignoring the first. Comparing addresses is safe because both sets of buffers are
+    /// Whether `chunks` matches these chunks, ignoring the first. Comparing addresses is safe because both sets of buffers are
     /// still allocated.
-    fn is_of(&self, pieces: &[Bytes]) -> bool {
+    fn is_of(&self, chunks: &[Bytes]) -> bool {
         let same = |(one, other): (&Bytes, &Bytes)| identity(one) == identity(other);
-        self.pieces.len() == pieces.len() && self.pieces.iter().zip(pieces).skip(1).all(same)
+        self.chunks.len() == chunks.len() && self.chunks.iter().zip(chunks).skip(1).all(same)
     }
 
     /// Returns compressed chunk `number`. The last one comes with the overall checksum.
@@ -203,38 +203,38 @@ impl Rest {
         if let Some(made) = made {
             return Ok(made);
         }
-        let (piece, sum) = maker.make(&self.pieces)?;
+        let (chunk, sum) = maker.make(&self.chunks)?;
         let mut made = self.made.write();
-        made.pieces.push(piece.clone());
+        made.chunks.push(chunk.clone());
         made.sum.clone_from(&sum);
-        Ok((piece, sum))
+        Ok((chunk, sum))
     }
 }
 
 /// Returns a chunk's comparison key: its content if it is short, otherwise its address. The key is valid only while the chunk is
 /// allocated.
-fn identity(piece: &Bytes) -> (usize, usize, &[u8]) {
-    if piece.len() <= SHORT_BYTES { (piece.len(), 0, piece) } else { (piece.len(), piece.as_ptr().addr(), &[]) }
+fn identity(chunk: &Bytes) -> (usize, usize, &[u8]) {
+    if chunk.len() <= SHORT_BYTES { (chunk.len(), 0, chunk) } else { (chunk.len(), chunk.as_ptr().addr(), &[]) }
 }
 
 impl Made {
     fn piece(&self, number: usize) -> Option<(Bytes, Option<Arc<Crc>>)> {
-        let piece = self.pieces.get(number)?.clone();
-        Some((piece, self.sum.clone().filter(|_| number + 1 == self.pieces.len())))
+        let chunk = self.chunks.get(number)?.clone();
+        Some((chunk, self.sum.clone().filter(|_| number + 1 == self.chunks.len())))
     }
 }
 
 impl Compressor {
     /// Produces the next compressed chunk. The last one comes with the overall checksum.
-    fn make(&mut self, pieces: &[Bytes]) -> std::io::Result<(Bytes, Option<Arc<Crc>>)> {
+    fn make(&mut self, chunks: &[Bytes]) -> std::io::Result<(Bytes, Option<Arc<Crc>>)> {
         while self.encoder.get_ref().len() < PIECE_BYTES {
-            let Some(piece) = pieces.get(self.next) else {
+            let Some(chunk) = chunks.get(self.next) else {
                 self.encoder.try_finish()?;
                 return Ok((std::mem::take(self.encoder.get_mut()).into(), Some(Arc::new(std::mem::take(&mut self.sum)))));
             };
             self.next += 1;
-            self.sum.update(piece);
-            self.encoder.write_all(piece)?;
+            self.sum.update(chunk);
+            self.encoder.write_all(chunk)?;
         }
         Ok((std::mem::take(self.encoder.get_mut()).into(), None))
     }
@@ -250,10 +250,10 @@ mod tests {
     /// The chunks of a list at `version`. Object buffers are shared, as they are with the cache.
     fn list(version: usize, objects: &[Bytes]) -> Arc<Vec<Bytes>> {
         let between = |object: &Bytes| [Bytes::from_static(b",{"), object.clone()];
-        let mut pieces = vec![format!("{{\"version\":{version},\"items\":[").into()];
-        pieces.extend(objects.iter().flat_map(between));
-        pieces.push(b"]}".to_vec().into());
-        Arc::new(pieces)
+        let mut chunks = vec![format!("{{\"version\":{version},\"items\":[").into()];
+        chunks.extend(objects.iter().flat_map(between));
+        chunks.push(b"]}".to_vec().into());
+        Arc::new(chunks)
     }
 
     async fn unpacked(body: Body) -> Vec<u8> {

@@ -70,9 +70,9 @@ impl http_body::Body for Unpacked {
         if self.is_end_stream() {
             return Poll::Ready(None);
         }
-        let mut piece = vec![0; self.left.min(PIECE_BYTES)];
-        self.left -= piece.len();
-        Poll::Ready(Some(self.decoder.read_exact(&mut piece).map(|()| Frame::data(piece.into())).map_err(BodyError::from)))
+        let mut chunk = vec![0; self.left.min(PIECE_BYTES)];
+        self.left -= chunk.len();
+        Poll::Ready(Some(self.decoder.read_exact(&mut chunk).map(|()| Frame::data(chunk.into())).map_err(BodyError::from)))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -36,9 +36,9 @@ mod tests {
         [vec![kind], length, vec![0; 4], contents.to_vec()].concat()
     }
 
-    /// Returns the lengths of the messages decoded from `said`, and the error that ended the stream.
-    async fn decode_messages(said: &[u8]) -> (Vec<usize>, Option<Error>) {
-        let (mut socket, mut lengths) = (open(tokio::io::join(said, tokio::io::sink())).await, Vec::new());
+    /// Returns the lengths of the messages decoded from `data`, and the error that ended the stream.
+    async fn decode_messages(data: &[u8]) -> (Vec<usize>, Option<Error>) {
+        let (mut socket, mut lengths) = (open(tokio::io::join(data, tokio::io::sink())).await, Vec::new());
         loop {
             match socket.next().await {
                 Some(Ok(message)) if message.is_text() || message.is_binary() => lengths.push(message.len()),
@@ -53,8 +53,8 @@ mod tests {
         let most = vec![0; MESSAGE_BYTES_MAX];
         assert_eq!(decode_messages(&frame(0x82, &most)).await.0, [MESSAGE_BYTES_MAX]);
         let announced = frame(0x82, &vec![0; MESSAGE_BYTES_MAX + 1])[..8].to_vec();
-        for said in [announced, [frame(0x02, &most), frame(0x00, b"x")].concat()] {
-            let end = decode_messages(&said).await.1;
+        for data in [announced, [frame(0x02, &most), frame(0x00, b"x")].concat()] {
+            let end = decode_messages(&data).await.1;
             assert!(matches!(end, Some(Error::Capacity(_))), "{end:?}");
         }
     }
@@ -71,8 +71,8 @@ mod tests {
         let frames = [frame(0x81, "grüß".as_bytes()), frame(0x02, &[7; 130]), frame(0x89, b"ping"), frame(0x80, b"end")];
         let valid = [frames.concat(), frame(0x88, b"\x03\xe8bye")].concat();
         assert_eq!(decode_messages(&valid).await.0, [6, 133]);
-        for said in damaged(&valid, 2000) {
-            assert!(decode_messages(&said).await.0.iter().sum::<usize>() <= said.len(), "{said:?}");
+        for data in damaged(&valid, 2000) {
+            assert!(decode_messages(&data).await.0.iter().sum::<usize>() <= data.len(), "{data:?}");
         }
     }
 }

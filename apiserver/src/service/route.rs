@@ -261,11 +261,11 @@ impl ApiServer {
                 let mut request = body::decode_part(call, resource, part)?;
                 write::check_namespace(&mut request, resource, &info.namespace)?;
                 token_request::set_defaults(&mut request);
-                let asked = admission::Request::of(call, resource, Operation::Create, &info.name)?;
-                self.admission.mutate(&asked, &mut request, &Value::Null).await?;
+                let sent_request = admission::Request::of(call, resource, Operation::Create, &info.name)?;
+                self.admission.mutate(&sent_request, &mut request, &Value::Null).await?;
                 // Default the audiences only after mutating admission, which must be able to detect that a node requested none.
                 token_request::complete(&self.authenticator, &info.name, &mut request);
-                self.admission.validate(&asked, &request, &Value::Null).await?;
+                self.admission.validate(&sent_request, &request, &Value::Null).await?;
                 call.warnings.extend(token_request::shorten(&mut request, self.options.settings.token_life_max));
                 let now = Timestamp::now();
                 let issued = token_request::answer(&self.authenticator, &info.namespace, &info.name, request, now).await?;
@@ -331,9 +331,9 @@ impl ApiServer {
             let status = if *key == SELF_SUBJECT_RULES_REVIEWS {
                 reviews::rules_status(&self.access.authorizer, self.access.chain.have_webhook(), &call.user, &review["spec"])?
             } else {
-                let question = reviews::parse_query(key, &call.info.namespace, &call.user, &review)?;
-                let decision = self.access.decide(&question.user, &question.wanted).await;
-                question.answered(decision)
+                let query = reviews::parse_query(key, &call.info.namespace, &call.user, &review)?;
+                let decision = self.access.decide(&query.user, &query.wanted).await;
+                query.answered(decision)
             };
             reviews::answered(key, review, status)
         };

@@ -105,7 +105,7 @@ pub struct Servers {
     /// The API servers, indexed by member.
     pub handles: Vec<Handle>,
     stores: Vec<Store>,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 fn name(member: usize) -> String {
@@ -115,10 +115,10 @@ fn name(member: usize) -> String {
 impl Servers {
     /// Starts three servers and waits for a leader and synced caches.
     pub async fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let network = Arc::new(Network { entrances: Mutex::default(), cut_off: watch::Sender::default() });
         let base = super::options();
-        let starting = (0..3).map(|member| store(member, folder.path(), Arc::clone(&network)));
+        let starting = (0..3).map(|member| store(member, directory.path(), Arc::clone(&network)));
         let stores = futures::future::join_all(starting).await;
         let mut handles = Vec::new();
         for store in &stores {
@@ -128,7 +128,7 @@ impl Servers {
             handle.server().storage.caches.revision().wait_for(|revision| *revision > 0).await.unwrap();
             handles.push(handle);
         }
-        Self { network, handles, stores, _folder: folder }
+        Self { network, handles, stores, _directory: directory }
     }
 
     /// Partitions a member from the others, in both directions.
@@ -152,9 +152,9 @@ impl Servers {
     }
 }
 
-async fn store(member: usize, folder: &std::path::Path, network: Arc<Network>) -> Store {
+async fn store(member: usize, directory: &std::path::Path, network: Arc<Network>) -> Store {
     let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-    let mut options = StoreOptions::new(&name(member), folder.join(name(member)), nowhere, nowhere);
+    let mut options = StoreOptions::new(&name(member), directory.join(name(member)), nowhere, nowhere);
     options.initial_cluster = (0..3).map(|other| (name(other), format!("http://{}:1", name(other)))).collect();
     let (entrance, peers) = mpsc::channel(64);
     network.entrances.lock().insert(name(member), entrance);

@@ -70,7 +70,7 @@ impl Server {
     async fn watched(&self, from: i64) -> Vec<String> {
         let answer = get(&self.handle, &format!("{MAPS}?watch=true&timeoutSeconds=5&resourceVersion={from}")).await;
         assert_eq!(answer.code, StatusCode::OK);
-        let told = |line: &str| {
+        let describe = |line: &str| {
             let event: Value = serde_json::from_str(line).unwrap();
             let (event_type, object) = (event["type"].as_str().unwrap(), &event["object"]);
             match object["metadata"]["name"].as_str() {
@@ -78,7 +78,7 @@ impl Server {
                 None => format!("{event_type} {}", object["code"]),
             }
         };
-        std::str::from_utf8(&answer.body).unwrap().lines().map(told).collect()
+        std::str::from_utf8(&answer.body).unwrap().lines().map(describe).collect()
     }
 }
 
@@ -126,8 +126,8 @@ async fn lagging_server_responds_if_it_catches_up_within_three_seconds() {
             format!("{MAPS}?resourceVersion={written}&resourceVersionMatch=NotOlderThan"),
         ];
         assert_eq!(version(&get(&second.handle, &paths[0]).await.json()), written, "the others do not wait for it");
-        let asked = futures::future::join_all(paths.iter().map(|path| get(&lagging.handle, path)));
-        let (answers, ()) = tokio::join!(asked, async {
+        let responses = futures::future::join_all(paths.iter().map(|path| get(&lagging.handle, path)));
+        let (answers, ()) = tokio::join!(responses, async {
             sleep(Duration::from_millis(lag)).await;
             lagging.member.set_lagging(false);
         });
@@ -155,11 +155,11 @@ async fn watch_from_before_server_start_uses_history_until_compacted() {
     let late = second.another().await;
 
     let all = ["ADDED b", "DELETED a", "MODIFIED b", "ADDED c"];
-    let (told, _) = tokio::join!(late.watched(from), async {
+    let (events, _) = tokio::join!(late.watched(from), async {
         sleep(Duration::from_secs(1)).await;
         create(&first.handle, "c").await
     });
-    assert_eq!(told, all);
+    assert_eq!(events, all);
 
     first.member.whole.compact(pb::CompactionRequest { revision: changed, physical: false }).await.unwrap();
     assert_eq!(late.watched(from).await, ["ERROR 410"]);

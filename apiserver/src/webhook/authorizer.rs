@@ -56,17 +56,17 @@ impl CelAuthorizer {
         }
     }
 
-    fn decide(&self, question: AccessRequest) -> Result<Decision, EvalError> {
-        let (user, wanted) = (&question.0, &question.1);
+    fn decide(&self, request: AccessRequest) -> Result<Decision, EvalError> {
+        let (user, wanted) = (&request.0, &request.1);
         if self.others.as_ref().is_none_or(|others| others.allow_at_once(&self.authorizer, user, wanted)) {
             return Ok(self.authorizer.authorize(user, wanted));
         }
         let mut answers = self.answers.lock();
-        if let Some((_, known)) = answers.known.iter().find(|(known, _)| *known == question) {
+        if let Some((_, known)) = answers.known.iter().find(|(known, _)| *known == request) {
             return Ok(known.clone());
         }
         // Record only the first unresolved check, because its decision may short-circuit later checks.
-        answers.open.get_or_insert(question);
+        answers.open.get_or_insert(request);
         Err(EvalError::new("the authorization webhook has not responded yet"))
     }
 }

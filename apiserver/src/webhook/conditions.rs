@@ -69,13 +69,13 @@ pub fn variables(
     old: &Value,
     namespace: Option<&Value>,
 ) -> BTreeMap<String, CelValue> {
-    let asked = review::question(review::Form::V1, "", request, matched, &Value::Null, &Value::Null)["request"].take();
+    let sent_request = review::question(review::Form::V1, "", request, matched, &Value::Null, &Value::Null)["request"].take();
     let check = Check::new(rights, request.user);
     let own = check.clone().of_request(request);
     BTreeMap::from([
         ("object".to_owned(), dynamic(object)),
         ("oldObject".to_owned(), dynamic(old)),
-        ("request".to_owned(), dynamic(&asked)),
+        ("request".to_owned(), dynamic(&sent_request)),
         ("namespaceObject".to_owned(), namespace.map_or(CelValue::Null, dynamic)),
         ("authorizer".to_owned(), CelValue::Host(Arc::new(check))),
         ("authorizer.requestResource".to_owned(), CelValue::Host(Arc::new(own))),

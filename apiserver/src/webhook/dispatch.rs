@@ -209,13 +209,13 @@ impl<'a> Dispatch<'a> {
             .map_err(|error| Failure::Calling(format!("could not get REST client: {error}")))?;
         let uid = uuid::Uuid::new_v4().to_string();
         let form = review::Form::of(webhook.hook());
-        let asked = review::question(form, &uid, self.request, webhook.matched, object, old);
+        let sent_request = review::question(form, &uid, self.request, webhook.matched, object, old);
         let left = self.request.until.map(|until| until.saturating_duration_since(tokio::time::Instant::now()));
         let deadline = left.unwrap_or(Duration::MAX).min(webhook.deadline());
         let storage = &self.context.storage;
         let began = Instant::now();
         let (credential, path) = (self.credentials.of(&target), target.path_with_timeout(deadline));
-        let answer = outbound::post_json(storage, &target, credential.as_ref(), &path, &asked, deadline).await;
+        let answer = outbound::post_json(storage, &target, credential.as_ref(), &path, &sent_request, deadline).await;
         let phase = if mutating { Phase::Admit } else { Phase::Validate };
         let refused = !answer.as_ref().is_ok_and(|answer| answer["response"]["allowed"] == true);
         observe_webhook(name, phase, self.request.operation, refused, began);
@@ -373,9 +373,9 @@ impl Plugin for ValidatingAdmissionWebhook {
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let Some(dispatch) = Dispatch::new(context, request, &VALIDATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
         // Evaluate all match conditions first, so that no webhook is called if an evaluation error rejects the request.
-        let mut asked = Vec::new();
+        let mut calls = Vec::new();
         for webhook in &dispatch.webhooks {
-            asked.extend(dispatch.matches(webhook, object, old).await?.then_some(webhook));
+            calls.extend(dispatch.matches(webhook, object, old).await?.then_some(webhook));
         }
         let ask = async |(index, webhook): (usize, &Webhook)| {
             let object = in_version(context, request.resource, webhook.matched, object).await?;
@@ -385,6 +385,6 @@ impl Plugin for ValidatingAdmissionWebhook {
                 Err(failure) => dispatch.apply_failure_policy(webhook, Place { round: 0, index, mutating: false }, failure),
             }
         };
-        join_all(asked.into_iter().enumerate().map(ask)).await.into_iter().collect()
+        join_all(calls.into_iter().enumerate().map(ask)).await.into_iter().collect()
     }
 }

@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn results_are_cached_per_request_kind_until_rules_change() {
         let (prefilter, user) = (Prefilter::default(), UserInfo::apiserver());
-        let asked = |group: &str, plural: &str| {
+        let lookup = |group: &str, plural: &str| {
             let all = Arc::new(vec![Arc::new(json!([{"apiGroups": [group], "resources": [plural], "operations": ["UPDATE"]}]))]);
             let (create, update) = (Operation::Create, Operation::Update);
             let kinds =
@@ -81,8 +81,8 @@ mod tests {
             assert_eq!(kinds.map(ask), kinds.map(ask), "cached results equal freshly computed results");
             kinds.map(ask)
         };
-        assert_eq!(asked("", "pods"), [true, false, false, false, false]);
-        assert_eq!(asked("", "pods/status"), [false, true, false, false, false]);
-        assert_eq!(asked("events.k8s.io", "events"), [false, false, false, false, true]);
+        assert_eq!(lookup("", "pods"), [true, false, false, false, false]);
+        assert_eq!(lookup("", "pods/status"), [false, true, false, false, false]);
+        assert_eq!(lookup("events.k8s.io", "events"), [false, false, false, false, true]);
     }
 }

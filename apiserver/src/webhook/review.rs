@@ -60,7 +60,7 @@ pub fn question(form: Form, uid: &str, request: &Request<'_>, matched: &Resource
         json!({ "group": group, "version": version, "kind": part.map_or(resource.key.kind, |part| part.kind) })
     };
     let resource_of = |resource: &Resource| json!({ "group": resource.key.group, "version": resource.key.version, "resource": resource.key.plural });
-    let mut asked = json!({
+    let mut sent_request = json!({
         "uid": uid,
         "kind": kind_of(matched),
         "resource": resource_of(matched),
@@ -75,14 +75,14 @@ pub fn question(form: Form, uid: &str, request: &Request<'_>, matched: &Resource
     });
     for (field, text) in [("name", request.shown_name()), ("namespace", request.shown_namespace())] {
         if !text.is_empty() {
-            asked[field] = json!(text);
+            sent_request[field] = json!(text);
         }
     }
     if !request.subresource.is_empty() {
-        asked["subResource"] = json!(request.subresource);
-        asked["requestSubResource"] = json!(request.subresource);
+        sent_request["subResource"] = json!(request.subresource);
+        sent_request["requestSubResource"] = json!(request.subresource);
     }
-    json!({ "kind": "AdmissionReview", "apiVersion": form.api_version(), "request": asked })
+    json!({ "kind": "AdmissionReview", "apiVersion": form.api_version(), "request": sent_request })
 }
 
 /// A webhook's parsed response.
@@ -197,8 +197,8 @@ mod tests {
     fn v1beta1_is_negotiated_and_validated_leniently() {
         let form = |versions: &[&str]| Form::of(&json!({ "admissionReviewVersions": versions }));
         assert_eq!([form(&["v2", "v1beta1", "v1"]), form(&["v1", "v1beta1"])], [Form::V1Beta1, Form::V1]);
-        let said = json!({"response": {"allowed": true, "patch": "W10="}});
-        assert_eq!(answer(Form::V1Beta1, "1", &said, true).unwrap().patch, b"[]");
+        let response = json!({"response": {"allowed": true, "patch": "W10="}});
+        assert_eq!(answer(Form::V1Beta1, "1", &response, true).unwrap().patch, b"[]");
     }
 
     #[test]

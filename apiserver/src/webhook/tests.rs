@@ -175,10 +175,11 @@ async fn bindings_and_reviews_are_admitted_with_their_name_and_resource() {
     let handle = testing::server().await;
     let server = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
         let review: Value = serde_json::from_slice(request.body()).unwrap();
-        let asked = &review["request"];
-        let message = ["/name", "/resource/resource", "/subResource"].map(|field| asked.pointer(field).and_then(Value::as_str));
+        let sent_request = &review["request"];
+        let message =
+            ["/name", "/resource/resource", "/subResource"].map(|field| sent_request.pointer(field).and_then(Value::as_str));
         let status = json!({ "message": message.map(Option::unwrap_or_default).join("|") });
-        let response = json!({ "uid": asked["uid"], "allowed": false, "status": status });
+        let response = json!({ "uid": sent_request["uid"], "allowed": false, "status": status });
         answer_json(200, &json!({ "apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response }))
     });
     let resources = ["bindings", "pods/binding", "tokenreviews"];
@@ -403,8 +404,8 @@ async fn webhook_timeout_is_capped_by_request_deadline() {
     configure(&handle, "ValidatingWebhookConfiguration", &[hook("hurry.example.com", server.client_config("/hurry"), json!({}))])
         .await;
     for (parameter, expected) in [("", 400), ("?timeout=9s", 201)] {
-        let asked = ask(&handle, Method::POST, &format!("{MAPS}{parameter}"), &map("a", json!({ "hook": "hurry" }))).await;
-        assert_eq!(asked.0, expected, "{}", asked.1);
+        let response = ask(&handle, Method::POST, &format!("{MAPS}{parameter}"), &map("a", json!({ "hook": "hurry" }))).await;
+        assert_eq!(response.0, expected, "{}", response.1);
     }
 }
 

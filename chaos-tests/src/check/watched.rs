@@ -20,8 +20,8 @@ pub fn disorder(events: &[Event]) -> Vec<String> {
 /// Reports objects whose current version had no event, and duplicate `ADDED` events.
 #[must_use]
 pub fn missed(events: &[Event], there: &BTreeMap<String, u64>) -> Vec<String> {
-    let told: BTreeSet<(&str, u64)> = events.iter().map(|event| (event.name.as_str(), event.version)).collect();
-    let missing = there.iter().filter(|(name, version)| !told.contains(&(name.as_str(), **version)));
+    let received: BTreeSet<(&str, u64)> = events.iter().map(|event| (event.name.as_str(), event.version)).collect();
+    let missing = there.iter().filter(|(name, version)| !received.contains(&(name.as_str(), **version)));
     let mut findings: Vec<String> = missing.map(|(name, version)| format!("nobody told of {name} at {version}")).collect();
     let mut added = BTreeSet::new();
     for event in events.iter().filter(|event| event.change == "ADDED") {

@@ -45,22 +45,22 @@ fn locked(shared: &Shared) -> MutexGuard<'_, State> {
 /// A mounted disk; unmounted when dropped.
 pub struct Disk {
     shared: Shared,
-    folder: PathBuf,
+    directory: PathBuf,
     session: Option<BackgroundSession>,
 }
 
 impl Disk {
     /// Mounts an empty disk, creating the mount point if needed.
-    pub fn mount(folder: &Path) -> Result<Self> {
-        std::fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
+    pub fn mount(directory: &Path) -> Result<Self> {
+        std::fs::create_dir_all(directory).with_context(|| format!("make {}", directory.display()))?;
         let state = State { tree: Tree::default(), is_off: false, stalled_until: None };
         let shared: Shared = Arc::new((Mutex::new(state), Condvar::new()));
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("kontiki-lossy".into()), MountOption::DefaultPermissions];
         config.acl = SessionACL::All;
-        let session = fuser::spawn_mount(FuseHandler(Arc::clone(&shared)), folder, &config);
-        let session = Some(session.with_context(|| format!("mount a disk at {}", folder.display()))?);
-        Ok(Self { shared, folder: folder.to_owned(), session })
+        let session = fuser::spawn_mount(FuseHandler(Arc::clone(&shared)), directory, &config);
+        let session = Some(session.with_context(|| format!("mount a disk at {}", directory.display()))?);
+        Ok(Self { shared, directory: directory.to_owned(), session })
     }
 
     /// Cuts the power: operations fail with `EIO` until [`Self::power_on`].
@@ -111,8 +111,8 @@ impl Drop for Disk {
         }
         self.shared.1.notify_all();
         // Nodes have copies of the mount in their own namespaces. The session ends when the last copy is released.
-        if let Err(error) = nix::mount::umount2(&self.folder, MntFlags::MNT_DETACH) {
-            eprintln!("{} is left mounted: {error}", self.folder.display());
+        if let Err(error) = nix::mount::umount2(&self.directory, MntFlags::MNT_DETACH) {
+            eprintln!("{} is left mounted: {error}", self.directory.display());
         }
         drop(self.session.take());
     }
@@ -428,15 +428,15 @@ mod tests {
     #[test]
     #[ignore = "needs root and /dev/fuse"]
     fn mounted_disk_loses_unsynced_data_fills_up_and_stalls() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Disk::mount(folder.path()).unwrap();
-        let path = folder.path().join("log");
+        let directory = tempfile::tempdir().unwrap();
+        let disk = Disk::mount(directory.path()).unwrap();
+        let path = directory.path().join("log");
         let mut log = File::create(&path).unwrap();
         log.write_all(b"synced ").unwrap();
         log.sync_all().unwrap();
-        File::open(folder.path()).unwrap().sync_all().unwrap();
+        File::open(directory.path()).unwrap().sync_all().unwrap();
         log.write_all(b"not synced").unwrap();
-        fs::write(folder.path().join("other"), b"without a sync of its folder").unwrap();
+        fs::write(directory.path().join("other"), b"without a sync of its folder").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"synced not synced");
         disk.power_off();
         assert!(fs::read(&path).is_err() && log.sync_all().is_err());
@@ -444,15 +444,15 @@ mod tests {
         disk.power_on(1);
         let left = fs::read(&path).unwrap();
         assert!(left.starts_with(b"synced ") && b"synced not synced".starts_with(&left), "{left:?}");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
         disk.fill();
-        let refused = fs::write(folder.path().join("more"), b"x").unwrap_err();
+        let refused = fs::write(directory.path().join("more"), b"x").unwrap_err();
         assert_eq!(refused.raw_os_error(), Some(SystemErrno::ENOSPC as i32));
         disk.clear();
-        fs::write(folder.path().join("more"), b"x").unwrap();
+        fs::write(directory.path().join("more"), b"x").unwrap();
         let began = Instant::now();
         disk.stall(Duration::from_millis(300));
-        fs::write(folder.path().join("more"), b"y").unwrap();
+        fs::write(directory.path().join("more"), b"y").unwrap();
         assert!(began.elapsed() >= Duration::from_millis(300));
     }
 }

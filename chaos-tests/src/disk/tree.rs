@@ -76,14 +76,14 @@ impl Tree {
     /// Returns a directory's entries, or `ENOTDIR`.
     pub fn folder(&self, number: u64) -> Result<&Folder> {
         match &self.get(number)?.body {
-            Body::Folder(folder) => Ok(folder),
+            Body::Folder(directory) => Ok(directory),
             _ => Err(Errno::ENOTDIR),
         }
     }
 
-    fn folder_mut(&mut self, number: u64) -> Result<&mut Folder> {
+    fn directory_mut(&mut self, number: u64) -> Result<&mut Folder> {
         match &mut self.get_mut(number)?.body {
-            Body::Folder(folder) => Ok(folder),
+            Body::Folder(directory) => Ok(directory),
             _ => Err(Errno::ENOTDIR),
         }
     }
@@ -110,11 +110,11 @@ impl Tree {
 
     /// Returns an inode's hard link count.
     pub fn links(&self, number: u64) -> u32 {
-        let folders = self.inodes.values().filter_map(|inode| match &inode.body {
-            Body::Folder(folder) => Some(folder.seen.values().filter(|entry| **entry == number).count()),
+        let directories = self.inodes.values().filter_map(|inode| match &inode.body {
+            Body::Folder(directory) => Some(directory.seen.values().filter(|entry| **entry == number).count()),
             _ => None,
         });
-        u32::try_from(folders.sum::<usize>()).unwrap_or(u32::MAX)
+        u32::try_from(directories.sum::<usize>()).unwrap_or(u32::MAX)
     }
 
     /// Total size of all files, in bytes.
@@ -135,14 +135,14 @@ impl Tree {
         self.last += 1;
         let number = self.last;
         self.inodes.insert(number, Inode { body, mode, owner, opened: 0 });
-        self.folder_mut(parent)?.seen.insert(name.to_owned(), number);
+        self.directory_mut(parent)?.seen.insert(name.to_owned(), number);
         Ok(number)
     }
 
     /// Creates a hard link.
     pub fn link(&mut self, number: u64, parent: u64, name: &OsStr) -> Result<()> {
         self.get(number)?;
-        match self.folder_mut(parent)?.seen.entry(name.to_owned()) {
+        match self.directory_mut(parent)?.seen.entry(name.to_owned()) {
             std::collections::btree_map::Entry::Occupied(_) => Err(Errno::EEXIST),
             std::collections::btree_map::Entry::Vacant(free) => {
                 free.insert(number);
@@ -154,10 +154,10 @@ impl Tree {
     /// Removes a directory entry. A directory must be empty.
     pub fn remove(&mut self, parent: u64, name: &OsStr) -> Result<()> {
         let number = self.lookup(parent, name)?;
-        if self.folder(number).is_ok_and(|folder| !folder.seen.is_empty()) {
+        if self.folder(number).is_ok_and(|directory| !directory.seen.is_empty()) {
             return Err(Errno::ENOTEMPTY);
         }
-        self.folder_mut(parent)?.seen.remove(name);
+        self.directory_mut(parent)?.seen.remove(name);
         self.forget_unreachable();
         Ok(())
     }
@@ -166,12 +166,12 @@ impl Tree {
     pub fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> Result<()> {
         let number = self.lookup(from.0, from.1)?;
         if let Ok(there) = self.lookup(to.0, to.1)
-            && self.folder(there).is_ok_and(|folder| !folder.seen.is_empty())
+            && self.folder(there).is_ok_and(|directory| !directory.seen.is_empty())
         {
             return Err(Errno::ENOTEMPTY);
         }
-        self.folder_mut(from.0)?.seen.remove(from.1);
-        self.folder_mut(to.0)?.seen.insert(to.1.to_owned(), number);
+        self.directory_mut(from.0)?.seen.remove(from.1);
+        self.directory_mut(to.0)?.seen.insert(to.1.to_owned(), number);
         Ok(())
     }
 
@@ -215,7 +215,7 @@ impl Tree {
     pub fn sync(&mut self, number: u64) -> Result<()> {
         match &mut self.get_mut(number)?.body {
             Body::File(file) => file.sync(),
-            Body::Folder(folder) => folder.durable.clone_from(&folder.seen),
+            Body::Folder(directory) => directory.durable.clone_from(&directory.seen),
             Body::Link(_) => {}
         }
         self.forget_unreachable();
@@ -236,7 +236,7 @@ impl Tree {
             inode.opened = 0;
             match &mut inode.body {
                 Body::File(file) => file.lose(luck),
-                Body::Folder(folder) => folder.seen.clone_from(&folder.durable),
+                Body::Folder(directory) => directory.seen.clone_from(&directory.durable),
                 Body::Link(_) => {}
             }
         }
@@ -249,9 +249,9 @@ impl Tree {
         let mut reached: BTreeSet<u64> = BTreeSet::new();
         while let Some(number) = left.pop() {
             if reached.insert(number)
-                && let Some(Inode { body: Body::Folder(folder), .. }) = self.inodes.get(&number)
+                && let Some(Inode { body: Body::Folder(directory), .. }) = self.inodes.get(&number)
             {
-                left.extend(folder.seen.values().chain(folder.durable.values()));
+                left.extend(directory.seen.values().chain(directory.durable.values()));
             }
         }
         self.inodes.retain(|number, _| reached.contains(number));

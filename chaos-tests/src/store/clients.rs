@@ -42,16 +42,16 @@ impl Client {
         }
     }
 
-    async fn wait_for<T>(&mut self, asked: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-        let patience = Duration::from_millis(self.random.random_range(TIMEOUT_MS));
-        tokio::time::timeout(patience, Box::pin(asked)).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("given up")))
+    async fn wait_for<T>(&mut self, request: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let max_wait = Duration::from_millis(self.random.random_range(TIMEOUT_MS));
+        tokio::time::timeout(max_wait, Box::pin(request)).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("given up")))
     }
 
     /// Sends the request for `call`, and records the call and its outcome in the history.
     async fn ask(&mut self, call: &Call, request: Request) -> Option<Answer> {
         let number = self.records.history.begin(&format!("a client of member {}", self.member), call.clone());
         let mut kv = KvClient::new(self.channel.clone());
-        let asked = async {
+        let sent_request = async {
             Ok(wire::answer(match request {
                 Request::RequestPut(request) => Response::ResponsePut(kv.put(request).await?.into_inner()),
                 Request::RequestRange(request) => Response::ResponseRange(kv.range(request).await?.into_inner()),
@@ -61,7 +61,7 @@ impl Client {
                 Request::RequestTxn(request) => Response::ResponseTxn(kv.txn(request).await?.into_inner()),
             }))
         };
-        let answer = self.wait_for(asked).await;
+        let answer = self.wait_for(sent_request).await;
         match &answer {
             Ok(answer) => self.records.history.answered(number, answer.clone()),
             Err(status) if status.message() == NO_LEADER => self.records.history.refused(number),
@@ -128,8 +128,8 @@ impl Client {
         loop {
             self.pause(20..200).await;
             // Only compact revisions that some watcher has received, so that the watchers together cover every revision.
-            let heard = self.records.of_all.iter().map(reach).max().unwrap_or(0);
-            let revision = (heard - self.random.random_range(0..60)).max(1);
+            let last_revision = self.records.of_all.iter().map(reach).max().unwrap_or(0);
+            let revision = (last_revision - self.random.random_range(0..60)).max(1);
             if self.random.random_bool(0.05) {
                 self.compact(revision).await;
                 continue;

@@ -25,24 +25,24 @@ pub struct Member {
     pub network: Namespace,
     number: usize,
     binary: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Member {
     /// Creates a stopped member with an empty disk. Its mount point and log file are under `root`.
     pub fn new(number: usize, binary: &Path, root: &Path, clients: &Namespace) -> Result<Self> {
-        let folder = root.join(format!("member-{number}"));
-        let (disk, network) = (Disk::mount(&folder)?, Namespace::of_member(number, clients)?);
-        Ok(Self { process: None, disk, network, number, binary: binary.to_owned(), folder })
+        let directory = root.join(format!("member-{number}"));
+        let (disk, network) = (Disk::mount(&directory)?, Namespace::of_member(number, clients)?);
+        Ok(Self { process: None, disk, network, number, binary: binary.to_owned(), directory })
     }
 
     /// Starts the process with the disk's current contents.
     pub fn start(&mut self) -> Result<()> {
         let (client, peer) = (client_url(self.number), peer_url(self.number));
         let all: Vec<_> = (0..MEMBERS).map(|number| format!("member-{number}={}", peer_url(number))).collect();
-        let log = File::options().create(true).append(true).open(self.folder.with_extension("log"))?;
+        let log = File::options().create(true).append(true).open(self.directory.with_extension("log"))?;
         let mut command = self.network.command(&self.binary);
-        command.args(["store", &format!("--name=member-{}", self.number), "--data-dir"]).arg(self.folder.join("data"));
+        command.args(["store", &format!("--name=member-{}", self.number), "--data-dir"]).arg(self.directory.join("data"));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         command.args(["--initial-cluster", &all.join(",")]).args(SETTINGS);
@@ -72,7 +72,7 @@ impl Member {
     pub fn ensure_it_has_not_ended(&mut self) -> Result<()> {
         let Some(Running(child)) = &mut self.process else { return Ok(()) };
         let Some(status) = child.try_wait()? else { return Ok(()) };
-        let log = fs::read_to_string(self.folder.with_extension("log"))?;
+        let log = fs::read_to_string(self.directory.with_extension("log"))?;
         let lines: Vec<_> = log.lines().collect();
         bail!("member {} has ended by itself, {status}:\n{}", self.number, lines[lines.len().saturating_sub(10)..].join("\n"))
     }

@@ -44,12 +44,13 @@ pub struct Outcome {
 }
 
 /// Injects each step's fault, and fails if the cluster does not recover. Writes the members' logs and the `trace` file to
-/// `folder`.
-pub fn run(binary: &Path, folder: &Path, steps: &[Step], seed: u64) -> Result<Outcome> {
+/// `directory`.
+pub fn run(binary: &Path, directory: &Path, steps: &[Step], seed: u64) -> Result<Outcome> {
     let records = Arc::new(Records::new());
     // Use a dedicated thread, because it stays in the clients' network namespace.
-    let ran = std::thread::scope(|scope| scope.spawn(|| World::new(binary, folder, records.clone())?.live(steps, seed)).join());
-    std::fs::write(folder.join("trace"), records.trace.text())?;
+    let ran =
+        std::thread::scope(|scope| scope.spawn(|| World::new(binary, directory, records.clone())?.live(steps, seed)).join());
+    std::fs::write(directory.join("trace"), records.trace.text())?;
     ran.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
@@ -61,10 +62,10 @@ struct World {
 }
 
 impl World {
-    fn new(binary: &Path, folder: &Path, records: Arc<Records>) -> Result<Self> {
+    fn new(binary: &Path, directory: &Path, records: Arc<Records>) -> Result<Self> {
         let network = Namespace::of_clients()?;
         network.enter()?;
-        let members = (0..MEMBERS).map(|number| Member::new(number, binary, folder, &network)).collect::<Result<_>>()?;
+        let members = (0..MEMBERS).map(|number| Member::new(number, binary, directory, &network)).collect::<Result<_>>()?;
         let endpoints = (0..MEMBERS).map(|number| Endpoint::from_shared(client_url(number))).collect::<Result<_, _>>()?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         Ok(Self { runtime, members, endpoints, records })
@@ -204,14 +205,14 @@ impl World {
 
     fn leader(&self) -> Option<usize> {
         let leads = |status: &pb::StatusResponse| status.header.as_ref().is_some_and(|header| header.member_id == status.leader);
-        let told = self.query_all(async |mut member| member.status(pb::StatusRequest {}).await);
-        told.iter().position(|status| status.as_ref().is_some_and(leads))
+        let statuses = self.query_all(async |mut member| member.status(pb::StatusRequest {}).await);
+        statuses.iter().position(|status| status.as_ref().is_some_and(leads))
     }
 
     /// Returns the common revision and each member's hash, once the members have converged.
     fn agreed(&self) -> Option<(i64, Vec<Option<pb::HashKvResponse>>)> {
-        let told = self.query_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
-        Some((convergence::comparable(&told, self.records.history.last_revision())?, told))
+        let hashes = self.query_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
+        Some((convergence::comparable(&hashes, self.records.history.last_revision())?, hashes))
     }
 }
 

@@ -39,18 +39,18 @@ pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Resul
     ensure!(std::fs::write(format!("{seen}/other"), "").is_err(), "the read-only mount is writable");
     eventually(DEADLINE, "the port leads to the kubelet", || Ok(TcpStream::connect(("127.0.0.1", port)).ok()))?;
 
-    let (is_well, told) = cluster.status()?;
-    ensure!(is_well && told.contains(": healthy") && told.contains("nodes    2 of 2 Ready"), "{told}");
+    let (is_well, output) = cluster.status()?;
+    ensure!(is_well && output.contains(": healthy") && output.contains("nodes    2 of 2 Ready"), "{output}");
     run_chaos_scenario(cluster, &kubectl)?;
     cluster.act("pause", "agent-1")?;
-    let (_, told) = cluster.status()?;
-    ensure!(told.contains("nodes    2 of 2") && told.contains("kontiki node resume agent-1"), "{told}");
+    let (_, output) = cluster.status()?;
+    ensure!(output.contains("nodes    2 of 2") && output.contains("kontiki node resume agent-1"), "{output}");
     cluster.act("resume", "agent-1")?;
     cluster.act("stop", "agent-1")?;
     let refused = cluster.run(&["chaos", "run", "crashes", "--name", &cluster.name]);
     ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("is not healthy")), "{refused:?}");
-    let (is_well, told) = cluster.status()?;
-    ensure!(!is_well && told.contains("agent-1 was stopped: `kontiki node start agent-1"), "{told}");
+    let (is_well, output) = cluster.status()?;
+    ensure!(!is_well && output.contains("agent-1 was stopped: `kontiki node start agent-1"), "{output}");
     ensure!(
         cluster.run(&["logs", "server-1", "--name", &cluster.name])?.contains("==> server <=="),
         "the server's log is missing"
@@ -66,7 +66,7 @@ fn run_chaos_scenario(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     ensure!(cluster.run(&["chaos", "list"])?.contains("blackout"), "a scenario is not listed");
     // Nothing listens on the probe port, so every probe request counts as failed.
     let run = ["chaos", "run", "crashes", "--seed", "3", "--probe", "http://127.0.0.1:1/", "--name", &cluster.name];
-    let told = cluster.run(&run)?;
+    let output = cluster.run(&run)?;
     for part in [
         "  server-1: Kontiki's processes are killed",
         "  agent-1: Kontiki's processes are killed",
@@ -74,7 +74,7 @@ fn run_chaos_scenario(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         "writes acknowledged",
         "requests failed, from",
     ] {
-        ensure!(told.contains(part), "{part:?} is not in\n{told}");
+        ensure!(output.contains(part), "{part:?} is not in\n{output}");
     }
     let left = kubectl.run(&["get", "namespace", "kontiki-chaos", "--ignore-not-found"])?;
     ensure!(left.trim().is_empty(), "{left}");

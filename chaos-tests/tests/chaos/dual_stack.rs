@@ -49,8 +49,8 @@ spec: {podSelector: {matchLabels: {app: web}}, policyTypes: [Ingress]}
 
 /// Returns the values that a JSONPath expression selects from an object.
 fn lines(kubectl: &Kubectl, object: &str, template: &str) -> Result<Vec<String>> {
-    let said = kubectl.run(&["get", object, "-o", &format!("jsonpath={{range {template}}}{{@}}{{\"\\n\"}}{{end}}")])?;
-    Ok(said.lines().map(str::to_owned).collect())
+    let output = kubectl.run(&["get", object, "-o", &format!("jsonpath={{range {template}}}{{@}}{{\"\\n\"}}{{end}}")])?;
+    Ok(output.lines().map(str::to_owned).collect())
 }
 
 /// A pod can reach a pod on another node over IPv6 by pod IP, NodePort and hostPort, and over both IP families by Service name. A

@@ -19,8 +19,8 @@ const REPLACED: &str = "nodes ran another version";
 /// A port conflict is reported immediately, and a retry can use another port. Nodes keep running and can restart after the binary
 /// is replaced. The next `up` rolls out a new version, simulated by appending a byte, and keeps the data.
 pub fn cluster_survives_replacement_of_its_binary(binary: &Path, place: &Place) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let (program, newer) = (folder.path().join("kontiki"), folder.path().join("newer"));
+    let directory = tempfile::tempdir()?;
+    let (program, newer) = (directory.path().join("kontiki"), directory.path().join("newer"));
     for copy in [&program, &newer] {
         std::fs::copy(binary, copy).with_context(|| format!("copy the program to {}", copy.display()))?;
     }
@@ -53,8 +53,8 @@ pub fn cluster_survives_replacement_of_its_binary(binary: &Path, place: &Place) 
     std::fs::rename(&newer, &program)?;
     let of_nodes = || ["server-1", "agent-1"].map(|node| init(&cluster.records(), node).ok());
     let before = of_nodes();
-    let said = up()?;
-    ensure!(said.contains(&format!("2 {REPLACED}")), "{said}");
+    let output = up()?;
+    ensure!(output.contains(&format!("2 {REPLACED}")), "{output}");
     ensure!(before.iter().zip(of_nodes()).all(|(before, now)| now.is_some() && *before != now), "a node runs the old version");
     kubectl.run(&["get", "namespace", "kept"]).map(drop)
 }

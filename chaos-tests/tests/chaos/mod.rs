@@ -108,8 +108,8 @@ fn try_one(host: &Host, scenario: &Scenario) -> Result<()> {
     let mut disks = Vec::new();
     if scenario.disks {
         for server in cluster.records().servers() {
-            let folder = cluster.node(&server).join("store");
-            disks.push((server, Disk::mount(&folder)?));
+            let directory = cluster.node(&server).join("store");
+            disks.push((server, Disk::mount(&directory)?));
         }
     }
     let ran = run_on(&runtime, &cluster, &disks, scenario, seed);

@@ -47,8 +47,8 @@ impl Member {
 }
 
 /// Whether RocksDB has flushed an SST file under this directory.
-fn has_table(folder: &Path) -> bool {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn has_table(directory: &Path) -> bool {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).any(|path| path.extension().is_some_and(|end| end == "sst") || has_table(&path))
 }
 
@@ -56,9 +56,9 @@ fn has_table(folder: &Path) -> bool {
 /// discards unsynced data, and restarts the member.
 pub fn flushed_data_survives_a_power_cut(place: &Place) -> Result<()> {
     for seed in SEEDS {
-        let folder = tempfile::tempdir()?;
-        let disk = Disk::mount(folder.path())?;
-        let data = folder.path().join("data");
+        let directory = tempfile::tempdir()?;
+        let disk = Disk::mount(directory.path())?;
+        let data = directory.path().join("data");
         let member = Member::start(&data, place.port)?;
         for number in 0..WRITES {
             member.etcdctl(&["put", &format!("key-{number:02}"), "value"])?;

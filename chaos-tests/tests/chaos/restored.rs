@@ -50,9 +50,19 @@ pub fn node_resyncs_after_store_restore(cluster: &Cluster) -> Result<()> {
     cluster.act("stop", "server-1")?;
     let store = cluster.node("server-1").join("store");
     std::fs::remove_dir_all(&store).context("lose the store")?;
-    let [file, folder] = [&snapshot, &store].map(|path| path.display().to_string());
+    let [file, directory] = [&snapshot, &store].map(|path| path.display().to_string());
     let members = format!("server-1=https://{MEMBER}:2380");
-    cluster.run(&["snapshot", "restore", &file, "--data-dir", &folder, "--name", "server-1", "--initial-cluster", &members])?;
+    cluster.run(&[
+        "snapshot",
+        "restore",
+        &file,
+        "--data-dir",
+        &directory,
+        "--name",
+        "server-1",
+        "--initial-cluster",
+        &members,
+    ])?;
     cluster.up()?;
     create_pod_and_await_status(&kubectl, "after")
 }

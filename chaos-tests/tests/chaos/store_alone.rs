@@ -16,10 +16,10 @@ pub const ROUNDS: usize = 12;
 
 /// Runs the steps and checks the outcome with `wanted`. Keeps the trace and logs on failure.
 fn expect(steps: &[Step], seed: u64, wanted: impl FnOnce(Outcome) -> Result<()>) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let outcome = run(&binary().context("no binary")?, folder.path(), steps, seed);
+    let directory = tempfile::tempdir()?;
+    let outcome = run(&binary().context("no binary")?, directory.path(), steps, seed);
     let outcome = outcome.inspect(|outcome| println!("SEED={seed}: {}", outcome.summary));
-    outcome.and_then(wanted).with_context(|| format!("SEED={seed}; the trace and the logs are in {}", folder.keep().display()))
+    outcome.and_then(wanted).with_context(|| format!("SEED={seed}; the trace and the logs are in {}", directory.keep().display()))
 }
 
 /// No acknowledged write is lost and every response is consistent. Each round kills, powers off, pauses and partitions members,

@@ -42,8 +42,8 @@ pub fn python_client_works(fixture: &Fixture) -> Result<()> {
 
 /// Helm installs, upgrades, rolls back and uninstalls a chart, each with `--wait`.
 pub fn helm_installs_upgrades_and_uninstalls_a_chart(fixture: &Fixture) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let chart = folder.path().join("shop");
+    let directory = tempfile::tempdir()?;
+    let chart = directory.path().join("shop");
     for (name, content) in CHART {
         let file = chart.join(name);
         fs::create_dir_all(file.parent().context("no folder")?)?;
@@ -52,7 +52,7 @@ pub fn helm_installs_upgrades_and_uninstalls_a_chart(fixture: &Fixture) -> Resul
     let helm = |arguments: &[&str]| {
         let mut command = Command::new("timeout");
         command.arg("180").arg(fixture.files.join("tools/helm/helm")).args(arguments);
-        command.env("KUBECONFIG", &fixture.cluster.kubeconfig).env("HOME", folder.path());
+        command.env("KUBECONFIG", &fixture.cluster.kubeconfig).env("HOME", directory.path());
         text(&command.output().context("run helm")?)
     };
     let chart = Path::to_str(&chart).context("a path without text")?;

@@ -33,8 +33,8 @@ pub fn container_defaults_match_other_runtimes(fixture: &Fixture) -> Result<()> 
             "terminationGracePeriodSeconds": 1});
         run(&kubectl, "plain", &spec)?;
         eventually(DEADLINE, "a plain user serves port 80", || {
-            let asked = kubectl.run(&["exec", "plain", "--", "wget", "-qO-", "http://127.0.0.1/hostname"]);
-            Ok(asked.ok().filter(|name| name.trim() == "plain"))
+            let output = kubectl.run(&["exec", "plain", "--", "wget", "-qO-", "http://127.0.0.1/hostname"]);
+            Ok(output.ok().filter(|name| name.trim() == "plain"))
         })?;
         ensure!(kubectl.run(&["logs", "plain"])?.trim() == "/volume/new/folder");
         let killed = kubectl.run(&["exec", "plain", "--", "sh", "-c", "kill -37 $$"]).err().context("it goes on")?;

@@ -193,8 +193,8 @@ pub fn dra_device_satisfies_extended_resource_request(fixture: &Fixture) -> Resu
     let mapping = serde_json::json!({
         "containerName": "with", "resourceName": "vendor.example/things", "requestName": "container-1-request-0",
     });
-    let told = kubectl.get(&["pod", "asking"])?["status"]["extendedResourceClaimStatus"].clone();
-    ensure!(told == serde_json::json!({"resourceClaimName": name, "requestMappings": [mapping]}), "{told}");
+    let claim_status = kubectl.get(&["pod", "asking"])?["status"]["extendedResourceClaimStatus"].clone();
+    ensure!(claim_status == serde_json::json!({"resourceClaimName": name, "requestMappings": [mapping]}), "{claim_status}");
 
     kubectl.run(&["exec", "asking", "-c", "with", "--", "sh", "-c", ": > /shared/end"])?;
     kubectl.run(&["wait", "--for=jsonpath={.status.phase}=Succeeded", "pod/asking", "--timeout=120s"])?;

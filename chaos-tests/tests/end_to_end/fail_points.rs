@@ -19,9 +19,9 @@ use super::Fixture;
 
 const DEADLINE: Duration = Duration::from_secs(120);
 
-fn store(folder: &Path, client: &str, peer: &str) -> Result<Command> {
+fn store(directory: &Path, client: &str, peer: &str) -> Result<Command> {
     let mut command = Command::new(binary().context("no binary")?);
-    command.args(["store", "--name", "m", "--initial-cluster", &format!("m={peer}"), "--data-dir"]).arg(folder);
+    command.args(["store", "--name", "m", "--initial-cluster", &format!("m={peer}"), "--data-dir"]).arg(directory);
     command.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
     command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
     Ok(command)
@@ -40,7 +40,7 @@ fn set(address: &str, point: &str, term: &str) -> Result<String> {
 /// With `GOFAIL_HTTP` set, a member crashes at the requested failpoint and keeps its acknowledged writes. The failpoint is
 /// between the log append and the state commit, where the risk of data loss is highest.
 pub fn member_crashes_at_failpoint_and_keeps_its_writes(fixture: &Fixture) -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let port = fixture.cluster.port() + 120;
     let [client, peer] = [port, port + 1].map(|port| format!("http://127.0.0.1:{port}"));
     let points = format!("127.0.0.1:{}", port + 2);
@@ -49,7 +49,7 @@ pub fn member_crashes_at_failpoint_and_keeps_its_writes(fixture: &Fixture) -> Re
         command.env("ETCDCTL_API", "3").args(["--endpoints", &client, "--command-timeout", "2s"]).args(arguments);
         text(&command.output().context("run etcdctl")?)
     };
-    let mut member = Running::start_quietly(store(folder.path(), &client, &peer)?.env("GOFAIL_HTTP", &points))?;
+    let mut member = Running::start_quietly(store(directory.path(), &client, &peer)?.env("GOFAIL_HTTP", &points))?;
     eventually(DEADLINE, "the member takes writes", || Ok(etcdctl(&["put", "a", "one"]).ok()))?;
     let answer = set(&points, "nowhere", "panic")?;
     ensure!(answer.contains("400"), "{answer}");
@@ -59,7 +59,7 @@ pub fn member_crashes_at_failpoint_and_keeps_its_writes(fixture: &Fixture) -> Re
     let ended = eventually(DEADLINE, "the member ends", || Ok(member.0.try_wait()?))?;
     ensure!(ended.signal().is_some(), "{ended}");
 
-    let _member = Running::start_quietly(&mut store(folder.path(), &client, &peer)?)?;
+    let _member = Running::start_quietly(&mut store(directory.path(), &client, &peer)?)?;
     let value = eventually(DEADLINE, "the member is back", || Ok(etcdctl(&["get", "a", "--print-value-only"]).ok()))?;
     ensure!(value.trim() == "one", "{value}");
     ensure!(set(&points, "beforeCommit", "panic").is_err(), "failpoints are served without being enabled");

@@ -33,8 +33,8 @@ pub fn read_commands_work_with_every_kubectl_version(fixture: &Fixture) -> Resul
 /// kubectl before 1.29 reads OpenAPI v2 in protobuf; later versions read OpenAPI v3.
 fn explain(fixture: &Fixture) -> Result<()> {
     for program in &versions()? {
-        let said = Kubectl::new(program, &fixture.cluster.kubeconfig).run(&["explain", "deployment.spec.strategy"])?;
-        ensure!(said.contains("rollingUpdate"), "{}: {said}", program.display());
+        let output = Kubectl::new(program, &fixture.cluster.kubeconfig).run(&["explain", "deployment.spec.strategy"])?;
+        ensure!(output.contains("rollingUpdate"), "{}: {output}", program.display());
     }
     Ok(())
 }
@@ -43,8 +43,8 @@ fn explain(fixture: &Fixture) -> Result<()> {
 fn may_i(fixture: &Fixture) -> Result<()> {
     for (number, program) in versions()?.iter().enumerate() {
         let kubectl = Kubectl::new(program, &fixture.cluster.kubeconfig);
-        let said = kubectl.run(&["auth", "can-i", "create", "pods"])?;
-        ensure!(said.trim() == "yes", "{}: {said}", program.display());
+        let output = kubectl.run(&["auth", "can-i", "create", "pods"])?;
+        ensure!(output.trim() == "yes", "{}: {output}", program.display());
         let name = format!("made-{number}");
         kubectl.run(&["create", "configmap", &name, "--from-literal=color=blue"])?;
         let read = kubectl.run(&["get", "configmap", &name, "-o", "jsonpath={.data.color}"])?;
@@ -57,8 +57,8 @@ fn may_i(fixture: &Fixture) -> Result<()> {
 pub fn objects_are_created_changed_and_deleted(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let apply = |manifest: &str| kubectl.run_with(&["apply", "-f", "-"], manifest);
-    let said = apply(DEPLOYMENT)?;
-    ensure!(said.contains("deployment.apps/nginx created"), "{said}");
+    let output = apply(DEPLOYMENT)?;
+    ensure!(output.contains("deployment.apps/nginx created"), "{output}");
     let again = apply(DEPLOYMENT)?;
     ensure!(again.contains("deployment.apps/nginx unchanged"), "{again}");
     let changed = apply(&DEPLOYMENT.replace("replicas: 3", "replicas: 4"))?;
@@ -87,7 +87,7 @@ pub fn invalid_requests_get_kubernetes_error_messages(fixture: &Fixture) -> Resu
     ];
     for (manifest, expected) in cases {
         match kubectl.run_with(&["apply", "-f", "-"], &manifest) {
-            Ok(said) => bail!("accepted: {said}"),
+            Ok(output) => bail!("accepted: {output}"),
             Err(error) => ensure!(error.to_string().contains(expected), "lacks {expected:?}: {error}"),
         }
     }

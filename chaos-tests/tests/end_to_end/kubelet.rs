@@ -71,8 +71,8 @@ pub fn node_marked_unknown_becomes_ready_again(fixture: &Fixture) -> Result<()> 
 pub fn nodes_start_together(fixture: &Fixture) -> Result<()> {
     let records = fixture.cluster.records();
     for node in records.nodes() {
-        let said = fs::read_to_string(records.node(&node).join("init.log")).context("read what a node's init said")?;
-        ensure!(!said.contains("create interface"), "{node} did not start on the first attempt: {said}");
+        let log = fs::read_to_string(records.node(&node).join("init.log")).context("read what a node's init said")?;
+        ensure!(!log.contains("create interface"), "{node} did not start on the first attempt: {log}");
     }
     Ok(())
 }
@@ -136,9 +136,9 @@ pub fn log_rotation_loses_no_lines(fixture: &Fixture) -> Result<()> {
     let output = follower.stdout.take().context("no output")?;
     let followed = std::thread::spawn(move || std::io::read_to_string(output));
     let uid = get(&kubectl, &["pod", "writer"])?["metadata"]["uid"].as_str().context("no UID")?.to_owned();
-    let folder = fixture.cluster.node(NODE).join(format!("log/pods/default_writer_{uid}/c"));
+    let directory = fixture.cluster.node(NODE).join(format!("log/pods/default_writer_{uid}/c"));
     let names = || -> Result<Vec<String>> {
-        let entries = fs::read_dir(&folder)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        let entries = fs::read_dir(&directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         entries.collect()
     };
     eventually(DEADLINE, "files that went before, packed and not", || {
@@ -208,12 +208,12 @@ fn check_exclusive_cpu(kubectl: &Kubectl) -> Result<()> {
 /// Seccomp profiles apply to containers and exec processes, without affecting capabilities or `NoNewPrivs`.
 pub fn seccomp_profiles_block_system_calls(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    let folder = fixture.cluster.node(NODE).join("agent/kubelet/seccomp");
-    fs::create_dir_all(&folder)?;
+    let directory = fixture.cluster.node(NODE).join("agent/kubelet/seccomp");
+    fs::create_dir_all(&directory)?;
     let profile = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [
         {"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO", "errnoRet": 28},
     ]});
-    fs::write(folder.join("own.json"), profile.to_string())?;
+    fs::write(directory.join("own.json"), profile.to_string())?;
     let with = |name: &str, profile: Value, more: Value| {
         let mut pod = pod(name, "sleep 100000", &json!({"securityContext": {"seccompProfile": profile}}));
         pod["spec"]["containers"][0]["securityContext"] = more;
@@ -283,8 +283,8 @@ pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
         let pod = get(&kubectl, &["pod", name])?;
         let status = &pod["status"];
         // A pod that exits with code 0 on SIGTERM is `Succeeded`.
-        let said = "Pod was terminated in response to imminent node shutdown.";
-        let wanted = if name == "leaves" { ("Succeeded", "", "") } else { ("Failed", "Terminated", said) };
+        let expected = "Pod was terminated in response to imminent node shutdown.";
+        let wanted = if name == "leaves" { ("Succeeded", "", "") } else { ("Failed", "Terminated", expected) };
         let text = |field: &str| status[field].as_str().unwrap_or_default();
         ensure!((text("phase"), text("reason"), text("message")) == wanted, "{name}: {status}");
         let conditions = status["conditions"].as_array().cloned().unwrap_or_default();
@@ -357,11 +357,11 @@ pub fn pods_over_ephemeral_storage_limit_are_evicted(fixture: &Fixture) -> Resul
     let volume = json!({
         "volumes": [{"name": "cache", "emptyDir": {"sizeLimit": "1Mi"}}],
     });
-    let mut folder = pod("too-much", "busybox dd if=/dev/zero of=/cache/x bs=1M count=2; sleep 100000", &volume);
-    folder["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "cache", "mountPath": "/cache"}]);
+    let mut directory = pod("too-much", "busybox dd if=/dev/zero of=/cache/x bs=1M count=2; sleep 100000", &volume);
+    directory["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "cache", "mountPath": "/cache"}]);
     let mut layer = pod("too-much-alone", "busybox dd if=/dev/zero of=/x bs=1M count=2; sleep 100000", &json!({}));
     layer["spec"]["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "1Mi"}});
-    apply(&kubectl, &[folder, layer])?;
+    apply(&kubectl, &[directory, layer])?;
     let words = [
         ("too-much", "Usage of EmptyDir volume \"cache\" exceeds the limit \"1Mi\". "),
         ("too-much-alone", "Pod ephemeral local storage usage exceeds the total limit of containers 1Mi. "),

@@ -160,14 +160,14 @@ pub fn exec_attach_port_forward_cp_and_debug_work(fixture: &Fixture) -> Result<(
     for version in versions()? {
         let kubectl = &Kubectl::new(&version, &fixture.cluster.kubeconfig);
         let program = kubectl.program.display();
-        let said = kubectl.run_with(&["exec", "-i", "shared", "-c", "other", "--", "sh", "-c", "cat; exit 4"], "through\n");
-        let error = said.err().context("a command that fails must not succeed")?.to_string();
+        let output = kubectl.run_with(&["exec", "-i", "shared", "-c", "other", "--", "sh", "-c", "cat; exit 4"], "through\n");
+        let error = output.err().context("a command that fails must not succeed")?.to_string();
         ensure!(error.contains("through") && error.contains("exit code 4"), "{program}: {error}");
         forwarded(kubectl).with_context(|| format!("{program} port-forward"))?;
         let attached =
             ["run", "attached", "--rm", "-i", "--image=nginx:1.21", "--restart=Never", "--command", "--", "busybox", "tac"];
-        let said = kubectl.run_with(&attached, "one\ntwo\n").with_context(|| format!("{program} attach"))?;
-        ensure!(said.contains("two\none\n"), "{program}: {said}");
+        let output = kubectl.run_with(&attached, "one\ntwo\n").with_context(|| format!("{program} attach"))?;
+        ensure!(output.contains("two\none\n"), "{program}: {output}");
     }
     let file = fixture.cluster.folder().join("carried");
     std::fs::write(&file, "over there")?;
@@ -192,7 +192,7 @@ pub fn exec_attach_port_forward_cp_and_debug_work(fixture: &Fixture) -> Result<(
 /// Fetches a page from the pod's web server through `kubectl port-forward`.
 fn forwarded(kubectl: &Kubectl) -> Result<()> {
     let mut child = kubectl.command(&["port-forward", "pod/shared", ":8080"]).stdout(Stdio::piped()).spawn()?;
-    let asked = (|| {
+    let result = (|| {
         let mut line = String::new();
         // Keep the pipe open: kubectl prints a line per connection and would exit on a broken pipe.
         let mut output = BufReader::new(child.stdout.take().context("no output")?);
@@ -214,7 +214,7 @@ fn forwarded(kubectl: &Kubectl) -> Result<()> {
     // kubectl runs under `timeout`, which forwards the signal.
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(i32::try_from(child.id())?), nix::sys::signal::Signal::SIGTERM)?;
     child.wait()?;
-    asked
+    result
 }
 
 const WHOLE: &str = r#"

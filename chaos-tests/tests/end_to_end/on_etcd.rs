@@ -14,12 +14,12 @@ use super::Fixture;
 const DEADLINE: Duration = Duration::from_secs(120);
 const MAP: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}, data: {step: STEP}}";
 
-fn member(files: &Path, folder: &Path, ports: &[u16], number: usize) -> Result<Running> {
+fn member(files: &Path, directory: &Path, ports: &[u16], number: usize) -> Result<Running> {
     let url = |port: u16| format!("http://127.0.0.1:{port}");
     let (client, peer) = (url(ports[number]), url(ports[number] + 10));
     let all = ports.iter().enumerate().map(|(number, port)| format!("m{number}={}", url(port + 10)));
     let mut command = Command::new(files.join("tools/usr/bin/etcd"));
-    command.arg("--data-dir").arg(folder.join(format!("m{number}"))).args(["--name", &format!("m{number}")]);
+    command.arg("--data-dir").arg(directory.join(format!("m{number}"))).args(["--name", &format!("m{number}")]);
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
     Running::start_quietly(command.args(["--initial-cluster", &all.collect::<Vec<_>>().join(",")]))
@@ -28,22 +28,22 @@ fn member(files: &Path, folder: &Path, ports: &[u16], number: usize) -> Result<R
 /// `kontiki apiserver` serves kubectl from an external etcd with kube-apiserver's key layout, and survives the loss of a member.
 /// Uses a custom key prefix and static token authentication.
 pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let port = fixture.cluster.port() + 100;
     let ports = [port + 1, port + 2, port + 3];
     let mut members = Vec::new();
     for number in 0..ports.len() {
-        members.push(member(&fixture.files, folder.path(), &ports, number)?);
+        members.push(member(&fixture.files, directory.path(), &ports, number)?);
     }
     let urls = ports.map(|port| format!("http://127.0.0.1:{port}")).join(",");
     let pki = fixture.cluster.state().join(&fixture.cluster.name).join("pki");
-    let certificates = folder.path().join("certificates");
+    let certificates = directory.path().join("certificates");
     let mut command = Command::new(binary().context("no binary")?);
     command.args(["apiserver", "--bind-address=127.0.0.1", "--service-cluster-ip-range=10.96.0.0/16"]);
     command.arg(format!("--etcd-servers={urls}")).arg(format!("--secure-port={port}"));
     command.arg("--service-account-issuer=https://kubernetes.default.svc.cluster.local");
     command.arg("--etcd-prefix=/tenant");
-    let (certificate, tokens) = (certificates.join("apiserver.crt"), folder.path().join("tokens.csv"));
+    let (certificate, tokens) = (certificates.join("apiserver.crt"), directory.path().join("tokens.csv"));
     std::fs::write(&tokens, "secret,ann,1,system:masters\n")?;
     for (flag, file) in [
         ("cert-dir", certificates),
@@ -54,7 +54,7 @@ pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
     }
     let _server = Running::start_quietly(&mut command)?;
 
-    let kubeconfig = folder.path().join("kubeconfig");
+    let kubeconfig = directory.path().join("kubeconfig");
     std::fs::copy(&fixture.cluster.kubeconfig, &kubeconfig)?;
     let kubectl = Kubectl::new(&program()?, &kubeconfig);
     eventually(DEADLINE, "the server makes a certificate", || Ok(certificate.exists().then_some(())))?;
@@ -79,7 +79,7 @@ pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
         eventually(DEADLINE, "a change is made without a member", || Ok(apply(&step).ok()))?;
         let seen = kubectl.run(&["get", "configmap", "a", "-o", "jsonpath={.data.step}"])?;
         ensure!(seen == step, "read {seen} after writing {step}");
-        members.insert(number, member(&fixture.files, folder.path(), &ports, number)?);
+        members.insert(number, member(&fixture.files, directory.path(), &ports, number)?);
     }
     Ok(())
 }

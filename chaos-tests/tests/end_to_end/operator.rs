@@ -98,12 +98,12 @@ fn operate(client: &Client) -> JoinHandle<()> {
     tokio::spawn(controller.for_each(|_| async {}))
 }
 
-async fn reconcile(wish: Arc<ConfigMap>, client: Arc<Client>) -> Result<Action, kube::Error> {
+async fn reconcile(desired: Arc<ConfigMap>, client: Arc<Client>) -> Result<Action, kube::Error> {
     let copy = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": {"name": "copy", "ownerReferences": [wish.controller_owner_ref(&())]},
-        "data": wish.data,
+        "metadata": {"name": "copy", "ownerReferences": [desired.controller_owner_ref(&())]},
+        "data": desired.data,
     });
     let maps = Api::<ConfigMap>::namespaced(Client::clone(&client), NAMESPACE);
     maps.patch("copy", &PatchParams::apply("operator").force(), &Patch::Apply(copy)).await?;

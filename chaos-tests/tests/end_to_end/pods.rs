@@ -65,8 +65,8 @@ fn client(kubectl: &Kubectl) -> Result<()> {
 pub fn nginx_runs_behind_a_service(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], DEPLOYMENT)?;
-    let said = kubectl.run(&["rollout", "status", "deployment/nginx", "--timeout=120s"])?;
-    ensure!(said.contains("successfully rolled out"), "{said}");
+    let output = kubectl.run(&["rollout", "status", "deployment/nginx", "--timeout=120s"])?;
+    ensure!(output.contains("successfully rolled out"), "{output}");
     let pods = ready(&kubectl, REPLICAS)?;
     let used: BTreeSet<&str> = pods.iter().filter_map(|pod| pod["status"]["hostIP"].as_str()).collect();
     let pulled = fixture.registry.pulled_by()?;
@@ -94,11 +94,11 @@ pub fn nginx_runs_behind_a_service(fixture: &Fixture) -> Result<()> {
 
 fn names_resolve(kubectl: &Kubectl) -> Result<()> {
     let cluster_ip = get(kubectl, &["service", "nginx"])?["spec"]["clusterIP"].as_str().context("no address")?.to_owned();
-    for (asked, wanted) in
+    for (query_name, wanted) in
         [("nginx.default.svc.cluster.local", cluster_ip.as_str()), ("kubernetes.default.svc.cluster.local", "10.96.0.1")]
     {
-        let said = kubectl.run(&["exec", "client", "--", "nslookup", asked])?;
-        ensure!(said.contains(wanted), "{asked}: {said}");
+        let output = kubectl.run(&["exec", "client", "--", "nslookup", query_name])?;
+        ensure!(output.contains(wanted), "{query_name}: {output}");
     }
     let secret = kubectl.run(&["exec", "client", "--", "cat", "/var/run/secrets/kubernetes.io/serviceaccount/namespace"])?;
     ensure!(secret.trim() == "default", "{secret}");
@@ -143,8 +143,8 @@ pub fn scaling_fills_the_workers(fixture: &Fixture) -> Result<()> {
                   for scheduling.";
     eventually(DEADLINE, "two pods that fit nowhere", || {
         let list = get(&kubectl, &["pods", "-l", "app=nginx", "--field-selector=status.phase=Pending"])?;
-        let told = items(&list).filter(|pod| pod["status"]["conditions"][0]["message"] == wanted).count();
-        ensure!(told == 2, "{told} pods have the expected unschedulable message: {list}");
+        let unschedulable = items(&list).filter(|pod| pod["status"]["conditions"][0]["message"] == wanted).count();
+        ensure!(unschedulable == 2, "{unschedulable} pods have the expected unschedulable message: {list}");
         Ok(Some(()))
     })?;
     let events = kubectl.run(&["get", "events", "--field-selector=reason=FailedScheduling"])?;
@@ -159,8 +159,8 @@ pub fn a_rollout_replaces_pods_within_its_limits(fixture: &Fixture) -> Result<()
     deploy(&kubectl)?;
     let before = ready(&kubectl, REPLICAS)?;
     kubectl.run(&["set", "env", "deployment/nginx", "COLOR=green"])?;
-    let said = kubectl.run(&["rollout", "status", "deployment/nginx", "--timeout=120s"])?;
-    ensure!(said.contains("successfully rolled out"), "{said}");
+    let output = kubectl.run(&["rollout", "status", "deployment/nginx", "--timeout=120s"])?;
+    ensure!(output.contains("successfully rolled out"), "{output}");
     let after = ready(&kubectl, REPLICAS)?;
     ensure!(after.iter().all(|pod| before.iter().all(|old| name(old) != name(pod))), "an old pod is still there");
     let color = kubectl.run(&["exec", name(&after[0]), "--", "sh", "-c", "echo $COLOR"])?;
@@ -198,8 +198,8 @@ pub fn pods_are_replaced_and_serve_logs_and_exec(fixture: &Fixture) -> Result<()
     );
     let tail = kubectl.run(&["logs", "-l", "app=nginx", "--tail=1", "--prefix"])?;
     ensure!(tail.lines().count() <= REPLICAS, "{tail}");
-    let said = kubectl.run(&["exec", "client", "--", "sh", "-c", "echo out; echo err >&2; exit 3"]);
-    let error = said.err().context("a command that fails must not succeed")?.to_string();
+    let output = kubectl.run(&["exec", "client", "--", "sh", "-c", "echo out; echo err >&2; exit 3"]);
+    let error = output.err().context("a command that fails must not succeed")?.to_string();
     ensure!(error.contains("out") && error.contains("exit code 3"), "{error}");
     let missing = kubectl.run(&["logs", "client", "-c", "other"]).err().context("a container that is not there has no log")?;
     ensure!(missing.to_string().contains("container other is not valid for pod client"), "{missing}");
@@ -301,8 +301,8 @@ pub fn pods_are_configured_probed_and_restarted(fixture: &Fixture) -> Result<()>
     eventually(DEADLINE, "an image that is not there", || {
         let waiting = state("no-image")?["state"]["waiting"].clone();
         let reason = waiting["reason"].as_str().unwrap_or_default();
-        let told = waiting["message"].as_str().unwrap_or_default().contains(cause);
-        Ok((["ErrImagePull", "ImagePullBackOff"].contains(&reason) && told).then_some(()))
+        let is_reported = waiting["message"].as_str().unwrap_or_default().contains(cause);
+        Ok((["ErrImagePull", "ImagePullBackOff"].contains(&reason) && is_reported).then_some(()))
     })?;
     eventually(DEADLINE, "a restart after a failed liveness probe", || {
         Ok((state("unhealthy")?["restartCount"].as_u64() >= Some(1)).then_some(()))

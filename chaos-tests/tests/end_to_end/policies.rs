@@ -97,8 +97,8 @@ pub fn network_policies_allow_only_selected_clients(fixture: &Fixture) -> Result
     ensure!(!is_answered(&kubectl, "stranger"), "a client that no policy allows can reach the Service");
     kubectl.run_with(&["apply", "-f", "-"], SILENT)?;
     kubectl.run(&["wait", "-n", "fenced", "--for=condition=Ready", "pod/silent", "--timeout=120s"])?;
-    let said = kubectl.run(&["logs", "-n", "fenced", "silent"])?;
-    ensure!(said.lines().next().context("it said nothing")? == "silence", "{said}");
+    let output = kubectl.run(&["logs", "-n", "fenced", "silent"])?;
+    ensure!(output.lines().next().context("it said nothing")? == "silence", "{output}");
     kubectl.run(&["delete", "networkpolicy", "-n", "fenced", "--all"])?;
     becomes(&kubectl, "stranger", true)?;
     kubectl.run(&["delete", "namespace", "fenced", "--wait=false"]).map(drop)

@@ -138,8 +138,8 @@ pub fn drain_respects_pod_disruption_budget(fixture: &Fixture) -> Result<()> {
     let refused = drain("10s").err().context("a drain against the budget")?.to_string();
     ensure!(refused.contains("Cannot evict pod as it would violate the pod's disruption budget."), "{refused}");
     stricter(REPLICAS - 1)?;
-    let said = drain("120s")?;
-    ensure!(said.contains("evicted") && said.contains(&format!("node/{node} drained")), "{said}");
+    let output = drain("120s")?;
+    ensure!(output.contains("evicted") && output.contains(&format!("node/{node} drained")), "{output}");
     let pods = settled(&kubectl)?;
     ensure!(pods.iter().all(|pod| pod["spec"]["nodeName"] != node), "a pod is left on {node}");
     let listed = kubectl.run(&["get", "node", node])?;

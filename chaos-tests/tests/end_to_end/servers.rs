@@ -86,11 +86,16 @@ pub fn killed_servers_lose_nothing(fixture: &Fixture) -> Result<()> {
         Ok((seen.len() >= written.len()).then_some(seen))
     })?;
     ensure!(seen.windows(2).all(|pair| pair[0].1 < pair[1].1), "events out of order or repeated");
-    let told: BTreeMap<String, String> = seen
+    let received: BTreeMap<String, String> = seen
         .iter()
         .map(|(key, at)| (key.trim_start_matches("/registry/configmaps/default/").to_owned(), at.to_string()))
         .collect();
-    ensure!(told == written && seen.len() == written.len(), "the watcher saw {} events of {} writes", seen.len(), written.len());
+    ensure!(
+        received == written && seen.len() == written.len(),
+        "the watcher saw {} events of {} writes",
+        seen.len(),
+        written.len()
+    );
     println!("{} acknowledged writes, all there; {} events, each once and in order", acknowledged.len(), seen.len());
     Ok(())
 }
@@ -132,9 +137,9 @@ fn write_until(kubectl: &Kubectl, writer: usize, stop: &AtomicBool, acknowledged
         }
         let name = format!("write-{writer}-{number}");
         let object = format!(r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}"}}}}"#);
-        let said = kubectl.run_with(&["create", "--validate=false", "-o", "json", "-f", "-"], &object);
+        let output = kubectl.run_with(&["create", "--validate=false", "-o", "json", "-f", "-"], &object);
         // Without a response, the write's outcome is unknown.
-        let answer = said.ok().and_then(|text| serde_json::from_str::<Value>(&text).ok());
+        let answer = output.ok().and_then(|text| serde_json::from_str::<Value>(&text).ok());
         if let Some(version) = answer.and_then(|object| object["metadata"]["resourceVersion"].as_str().map(str::to_owned)) {
             acknowledged.lock().insert(name, version);
         }

@@ -83,13 +83,13 @@ pub fn services_resolve_and_route_to_their_endpoints(fixture: &Fixture) -> Resul
     ensure!(refused.contains("no endpoints available for service \"nobody\""), "{refused}");
     let page = kubectl.run(&["exec", "asker", "--", "wget", "-qO-", "http://alias:8080"])?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");
-    let said = kubectl.run(&["exec", "asker", "--", "nslookup", "each.default.svc.cluster.local"])?;
+    let output = kubectl.run(&["exec", "asker", "--", "nslookup", "each.default.svc.cluster.local"])?;
     for pod in items(&pods) {
         let address = pod["status"]["podIP"].as_str().context("no address")?;
-        ensure!(said.contains(address), "{address}: {said}");
+        ensure!(output.contains(address), "{address}: {output}");
     }
-    let said = kubectl.run(&["exec", "asker", "--", "sh", "-c", "wget -qO- http://nobody 2>&1 || true"])?;
-    ensure!(said.contains("refused"), "{said}");
+    let output = kubectl.run(&["exec", "asker", "--", "sh", "-c", "wget -qO- http://nobody 2>&1 || true"])?;
+    ensure!(output.contains("refused"), "{output}");
     pods_reach_themselves(&kubectl, &pods)?;
     zones_get_endpoints(&kubectl)?;
     kubectl.run(&["patch", "service", "echo", "-p", r#"{"spec":{"sessionAffinity":"ClientIP"}}"#])?;
@@ -190,9 +190,9 @@ pub fn anti_affinity_and_preemption_work(fixture: &Fixture) -> Result<()> {
     eventually(DEADLINE, "two pods apart and one that waits", || {
         let pods = get(&kubectl, &["pods", "-l", "app=apart"])?;
         let nodes: BTreeSet<&str> = items(&pods).filter_map(|pod| pod["spec"]["nodeName"].as_str()).collect();
-        let told = items(&pods).filter_map(|pod| pod["status"]["conditions"][0]["message"].as_str());
+        let messages = items(&pods).filter_map(|pod| pod["status"]["conditions"][0]["message"].as_str());
         let wanted = "2 node(s) didn't match pod anti-affinity rules";
-        Ok((nodes.len() == 2 && told.into_iter().any(|message| message.contains(wanted))).then_some(()))
+        Ok((nodes.len() == 2 && messages.into_iter().any(|message| message.contains(wanted))).then_some(()))
     })?;
     kubectl.run(&["delete", "deployment/apart", "--wait=false"])?;
     let nodes = get(&kubectl, &["nodes", "-l", "!node-role.kubernetes.io/control-plane"])?;

@@ -101,7 +101,11 @@ pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Resul
     kubectl.run_with(&["apply", "-f", "-"], MANIFEST)?;
     let made = eventually(DEADLINE, "the VolumeAttachment is created", || attachment(&kubectl))?;
     ensure!(made["spec"]["nodeName"] == NODE && made["spec"]["source"]["persistentVolumeName"] == "driven", "{made}");
-    ensure!(driver.asked().iter().all(|asked| asked.volume != "disk-1"), "used before it was attached: {:?}", driver.asked());
+    ensure!(
+        driver.asked().iter().all(|requests| requests.volume != "disk-1"),
+        "used before it was attached: {:?}",
+        driver.asked()
+    );
     let name = made["metadata"]["name"].as_str().context("no name")?;
     let attached = r#"{"status": {"attached": true, "attachmentMetadata": {"device": "sdx"}}}"#;
     kubectl.run(&["patch", "volumeattachment", name, "--subresource=status", "--type=merge", "-p", attached])?;
@@ -121,13 +125,16 @@ pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Resul
     eventually(DEADLINE, "the volume is taken from the node", || Ok(attachment(&kubectl)?.is_none().then_some(())))?;
     ensure!(kubectl.get(&["pod", "driven"])?["status"]["phase"] == "Succeeded", "the pod's phase is not Succeeded");
     kubectl.run(&["delete", "pod", "driven"])?;
-    let asked = driver.asked();
-    let of = |volume: &str| asked.iter().filter(|asked| asked.volume == volume).map(|asked| asked.what).collect::<Vec<_>>();
-    ensure!(of("disk-1") == ["stage", "publish", "unpublish", "unstage"], "{asked:?}");
-    let own = asked.iter().find(|asked| asked.volume.starts_with("csi-")).context("the pod's own volume was not asked for")?;
-    ensure!(of(&own.volume) == ["publish", "unpublish"], "{asked:?}");
+    let requests = driver.asked();
+    let of = |volume: &str| {
+        requests.iter().filter(|requests| requests.volume == volume).map(|requests| requests.what).collect::<Vec<_>>()
+    };
+    ensure!(of("disk-1") == ["stage", "publish", "unpublish", "unstage"], "{requests:?}");
+    let own =
+        requests.iter().find(|request| request.volume.starts_with("csi-")).context("the pod's own volume was not asked for")?;
+    ensure!(of(&own.volume) == ["publish", "unpublish"], "{requests:?}");
     ensure!(own.context["csi.storage.k8s.io/pod.name"] == "driven", "{own:?}");
-    ensure!(asked.iter().any(|asked| asked.what == "stage" && asked.context["device"] == "sdx"), "{asked:?}");
+    ensure!(requests.iter().any(|requests| requests.what == "stage" && requests.context["device"] == "sdx"), "{requests:?}");
     ensure!(read().is_some(), "the volume lost its files");
 
     drop(driver);

@@ -53,10 +53,11 @@ pub fn user_namespace_maps_root_to_unprivileged_uid(fixture: &Fixture) -> Result
     ensure!(limit.trim() == (64 << 20).to_string(), "unexpected container memory limit: {limit:?}");
     let class = kubectl.run(&["get", "pod", "nobody", "-o", "jsonpath={.status.qosClass} {.spec.resources.requests.memory}"])?;
     ensure!(class == "Guaranteed 64Mi", "{class}");
-    for (node, folder) in [("agent-1", "agent"), ("server-2", "store")] {
-        let folder = fixture.cluster.node(node).join(folder);
-        let mode = fs::metadata(&folder).with_context(|| format!("look at {}", folder.display()))?.permissions().mode() & 0o777;
-        ensure!(mode == 0o700, "other users of the machine may look into {}: {mode:o}", folder.display());
+    for (node, directory) in [("agent-1", "agent"), ("server-2", "store")] {
+        let directory = fixture.cluster.node(node).join(directory);
+        let mode =
+            fs::metadata(&directory).with_context(|| format!("look at {}", directory.display()))?.permissions().mode() & 0o777;
+        ensure!(mode == 0o700, "other users of the machine may look into {}: {mode:o}", directory.display());
     }
     kubectl.run(&["delete", "pod", "nobody"]).map(drop)
 }
@@ -142,9 +143,9 @@ spec:
 pub fn pod_with_unknown_runtime_handler_stays_pending(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], FENCED)?;
-    let said = "no runtime for \"gvisor\" is configured";
+    let expected = "no runtime for \"gvisor\" is configured";
     eventually(DEADLINE, "the node says what it lacks", || {
-        Ok(kubectl.run(&["events", "--for=pod/fenced"])?.contains(said).then_some(()))
+        Ok(kubectl.run(&["events", "--for=pod/fenced"])?.contains(expected).then_some(()))
     })?;
     let phase = kubectl.run(&["get", "pod", "fenced", "-o", "jsonpath={.status.phase}"])?;
     ensure!(phase == "Pending", "the pod is {phase} instead of Pending");

@@ -59,9 +59,9 @@ fn files_outlive_pods(fixture: &Fixture, kubectl: &Kubectl) -> Result<PathBuf> {
     let path = run(kubectl, &["get", "pv", &volume, "-o", "jsonpath={.spec.local.path}"])?;
     let within = path.strip_prefix("/var/lib/kubelet/").with_context(|| format!("{path} is not the kubelet's"))?;
     let node = before["spec"]["nodeName"].as_str().context("no node")?;
-    let folder = fixture.cluster.node(node).join("agent/kubelet").join(within);
-    ensure!(folder.join("file").exists(), "{} has no file", folder.display());
-    Ok(folder)
+    let directory = fixture.cluster.node(node).join("agent/kubelet").join(within);
+    ensure!(directory.join("file").exists(), "{} has no file", directory.display());
+    Ok(directory)
 }
 
 fn jobs_end(kubectl: &Kubectl) -> Result<()> {
@@ -86,8 +86,8 @@ fn sets_roll(kubectl: &Kubectl) -> Result<()> {
     for (set, status) in [("statefulset/web", "complete"), ("daemonset/everywhere", "successfully rolled out")] {
         run(kubectl, &["rollout", "status", set, "--timeout=120s"])?;
         run(kubectl, &["patch", set, "-p", annotate])?;
-        let said = run(kubectl, &["rollout", "status", set, "--timeout=120s"])?;
-        ensure!(said.contains(status), "{said}");
+        let output = run(kubectl, &["rollout", "status", set, "--timeout=120s"])?;
+        ensure!(output.contains(status), "{output}");
         ensure!(run(kubectl, &["rollout", "history", set])?.lines().filter(|line| line.starts_with(['1', '2'])).count() == 2);
     }
     let web = get(kubectl, &["pod", "web-1"])?;
@@ -122,8 +122,8 @@ fn a_failed_rollout_is_undone(kubectl: &Kubectl) -> Result<()> {
     run(kubectl, &["set", "image", "deployment/careful", "main=nowhere.example/nothing:1"])?;
     let back = eventually(DEADLINE, "the rollout is undone", || {
         let deployment = get(kubectl, &["deployment", "careful"])?;
-        let told = condition(&deployment, "RolledBack").is_some();
-        Ok((told && deployment["status"]["availableReplicas"] == 1).then_some(deployment))
+        let is_reported = condition(&deployment, "RolledBack").is_some();
+        Ok((is_reported && deployment["status"]["availableReplicas"] == 1).then_some(deployment))
     })?;
     ensure!(back["spec"]["template"]["spec"]["containers"][0]["image"] == "nginx:1.21", "{back}");
     let events = run(kubectl, &["get", "events", "--field-selector=reason=RolledBack"])?;

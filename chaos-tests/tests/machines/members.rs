@@ -28,8 +28,8 @@ fn three_servers<'a>(host: &'a Host, flags: &str) -> Result<([Machine<'a>; 3], S
 }
 
 /// A column of a server's row in `kontiki member list`.
-fn column(asked: &Machine<'_>, name: &str, column: usize) -> Result<String> {
-    let row = rows(asked, "member list")?.into_iter().find(|row| row[0] == name);
+fn column(machine: &Machine<'_>, name: &str, column: usize) -> Result<String> {
+    let row = rows(machine, "member list")?.into_iter().find(|row| row[0] == name);
     Ok(row.with_context(|| format!("{name} is not listed"))?.swap_remove(column))
 }
 

@@ -100,8 +100,8 @@ fn a_rotation_repairs_a_server_with_the_wrong_key(servers: &mut [Machine<'_>; 3]
         kubectl.run(&["get", "--raw", "/readyz?exclude=secrets-decryption"])
     })?;
     kubectl.run(&["get", "--raw", "/livez"])?;
-    for asked in [&*first, &*broken] {
-        asked.fails("status", "server s2: cannot decrypt")?;
+    for machine in [&*first, &*broken] {
+        machine.fails("status", "server s2: cannot decrypt")?;
     }
     broken.fails(ROTATE, "restore this server's encryption configuration")?;
     ensure!(key_names(broken)? == ["key1"]);

@@ -239,7 +239,7 @@ mod tests {
             "spec": {"scaleTargetRef": target, "maxReplicas": 9, "metrics": [metric]}});
         let scale = json!({"spec": {"replicas": 2}, "status": {"replicas": 2, "selector": "app=web"}});
         let scale = ("/apis/apps/v1/namespaces/n/deployments/web/scale", scale);
-        let is_told = |one: &Value| {
+        let is_reported = |one: &Value| {
             let shown = one["status"]["currentMetrics"][0]
                 .as_object()
                 .and_then(|shown| shown.iter().find(|(name, _)| *name != "type").map(|(_, own)| own["current"] == current));
@@ -247,8 +247,14 @@ mod tests {
         };
         let objects = [autoscaler, deployment, pod("a"), pod("b")];
         let autoscalers = ("autoscaling/v2/horizontalpodautoscalers", "n/web");
-        testing::work_until_changed(&[super::super::start], objects, documents.into_iter().chain([scale]), autoscalers, is_told)
-            .await;
+        testing::work_until_changed(
+            &[super::super::start],
+            objects,
+            documents.into_iter().chain([scale]),
+            autoscalers,
+            is_reported,
+        )
+        .await;
     }
 
     #[test]

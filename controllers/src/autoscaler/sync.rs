@@ -53,9 +53,9 @@ pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
     let queue = run::queue("horizontalpodautoscaling");
     let add = Arc::clone(&queue);
     context.autoscalers.on_change(move |change| {
-        let asked = |one: &Arc<HorizontalPodAutoscaler>| one.spec.clone();
+        let project = |one: &Arc<HorizontalPodAutoscaler>| one.spec.clone();
         // Ignore status updates, which this controller writes itself.
-        if change.old.as_ref().map(asked) != change.new.as_ref().map(asked) {
+        if change.old.as_ref().map(project) != change.new.as_ref().map(project) {
             add.add(change.key.clone());
         }
     });
@@ -301,14 +301,14 @@ async fn measure(report: &Report<'_>, memory: &HpaStates, scale: &Scale) -> Resu
 
 /// Returns the target's pods. Fails if another HPA selects any of them, because the two would undo each other's scaling.
 fn own_pods(report: &Report<'_>, memory: &HpaStates, key: &ObjectKey, selector: &str) -> Result<Vec<Arc<Pod>>, MetricsError> {
-    let refuse = |event: &'static str, reason: &'static str, words: String, told: Option<&str>| {
+    let refuse = |event: &'static str, reason: &'static str, words: String, reported: Option<&str>| {
         report.record_event(EventType::Warning, event, words.clone());
-        let condition = (reason, told.map_or_else(|| words.clone(), str::to_owned));
+        let condition = (reason, reported.map_or_else(|| words.clone(), str::to_owned));
         Err(MetricsError { condition, summary: words, status: Vec::new() })
     };
     if selector.is_empty() {
-        let told = "the HPA target's scale is missing a selector";
-        return refuse("SelectorRequired", "InvalidSelector", "selector is required".to_owned(), Some(told));
+        let reported = "the HPA target's scale is missing a selector";
+        return refuse("SelectorRequired", "InvalidSelector", "selector is required".to_owned(), Some(reported));
     }
     let parsed = match LabelSelector::parse(selector) {
         Ok(parsed) => parsed,
@@ -362,7 +362,7 @@ mod tests {
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n", "labels": {"app": "web"}}});
         let scale =
             json!({"metadata": {"name": "web"}, "spec": {"replicas": 1}, "status": {"replicas": 1, "selector": "app=web"}});
-        let is_told = |one: &Value| {
+        let is_reported = |one: &Value| {
             let mut conditions = one["status"]["conditions"].as_array().into_iter().flatten();
             conditions.any(|condition| condition["type"] == "ScalingActive" && condition["reason"] == "AmbiguousSelector")
         };
@@ -371,7 +371,7 @@ mod tests {
             let all = [autoscaler("a"), autoscaler("b"), pod.clone()];
             let name = format!("n/{name}");
             let wanted = ("autoscaling/v2/horizontalpodautoscalers", name.as_str());
-            testing::work_until_changed(&[start], all, documents, wanted, is_told).await;
+            testing::work_until_changed(&[start], all, documents, wanted, is_reported).await;
         }
     }
 
@@ -386,7 +386,7 @@ mod tests {
             json!({"metadata": {"name": "web"}, "spec": {"replicas": 3}, "status": {"replicas": 2, "selector": "app=web"}});
         let words = "the HPA was unable to compute the replica count: failed to get cpu utilization: \
                      unable to get metrics for resource cpu: no metrics returned from resource metrics API";
-        let is_told = |one: &Value| {
+        let is_reported = |one: &Value| {
             let status = &one["status"];
             let mut conditions = status["conditions"].as_array().into_iter().flatten();
             let has_words = conditions.any(|condition| condition["message"] == words);
@@ -397,7 +397,7 @@ mod tests {
             ("/apis/metrics.k8s.io/v1beta1/namespaces/n/pods", json!({"items": []})),
         ];
         let wanted = ("autoscaling/v2/horizontalpodautoscalers", "n/a");
-        testing::work_until_changed(&[start], [autoscaler], documents, wanted, is_told).await;
+        testing::work_until_changed(&[start], [autoscaler], documents, wanted, is_reported).await;
     }
 
     #[tokio::test(start_paused = true)]

@@ -106,17 +106,17 @@ fn request(pod: &Pod, resource: Resource<'_>) -> Result<i64, String> {
     let beside = pod.spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
     let own = pod.spec.containers.iter().chain(beside);
     let named = own.filter(|container| resource.container.is_none_or(|name| container.name == name));
-    let asked = |resources: &Resources| Some(resources.requests.get(resource.name)?.parse::<Quantity>().ok()?.milli());
+    let requested = |resources: &Resources| Some(resources.requests.get(resource.name)?.parse::<Quantity>().ok()?.milli());
     if resource.container.is_none() && !pod.spec.resources.requests.is_empty() {
         // If the pod-level requests omit this resource, sum the requests of the containers that set it.
-        let sum = || named.filter_map(|container| asked(&container.resources)).reduce(|sum, one| sum + one);
+        let sum = || named.filter_map(|container| requested(&container.resources)).reduce(|sum, one| sum + one);
         let missing = || format!("missing pod-level request for {} in Pod {}", resource.name, pod.metadata.name);
-        return asked(&pod.spec.resources).or_else(sum).ok_or_else(missing);
+        return requested(&pod.spec.resources).or_else(sum).ok_or_else(missing);
     }
     let (mut sum, mut is_there) = (0, resource.container.is_none());
     for container in named {
         is_there = true;
-        let Some(milli) = asked(&container.resources) else {
+        let Some(milli) = requested(&container.resources) else {
             return Err(format!(
                 "missing request for {} in container {} of Pod {}",
                 resource.name, container.name, pod.metadata.name
@@ -161,11 +161,11 @@ fn ratio(samples: &BTreeMap<String, i64>, requests: &BTreeMap<&str, i64>, target
             Ok((float(average) / float(wanted.max(1)), Calculation { replicas: 0, utilization: None, average }))
         }
         Target::Utilization(wanted) => {
-            let asked: i64 = samples.keys().filter_map(|name| requests.get(name.as_str())).sum();
-            if asked == 0 {
+            let requested: i64 = samples.keys().filter_map(|name| requests.get(name.as_str())).sum();
+            if requested == 0 {
                 return Err("no metrics returned matched known pods".to_owned());
             }
-            let utilization = sum * 100 / asked;
+            let utilization = sum * 100 / requested;
             Ok((float(utilization) / float(wanted.max(1)), Calculation { replicas: 0, utilization: Some(utilization), average }))
         }
     }
@@ -244,13 +244,13 @@ mod tests {
         for (number, text) in texts.split(' ').enumerate() {
             let body = text.trim_end_matches(['?', '-', '!', '_']);
             let has = |mark: char| text[body.len()..].contains(mark);
-            let (used, asked) = body.split_once('/').unwrap();
+            let (used, requested) = body.split_once('/').unwrap();
             let name = format!("p{number}");
             let ready =
                 json!([{"type": "Ready", "status": if has('!') { "False" } else { "True" }, "lastTransitionTime": at(1)}]);
             let pod = json!({
                 "metadata": {"name": name, "deletionTimestamp": has('-').then(|| at(0))},
-                "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": format!("{asked}m")}}}]},
+                "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": format!("{requested}m")}}}]},
                 "status": {"phase": if has('?') { "Pending" } else { "Running" }, "startTime": at(0), "conditions": ready},
             });
             pods.push(Arc::new(serde_json::from_value(pod).unwrap()));

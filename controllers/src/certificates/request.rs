@@ -68,7 +68,7 @@ pub fn read(der: &CertificateSigningRequestDer<'_>) -> Result<ParsedRequest, &'s
         return Err("the subject has an attribute that is not a string, use UTF8String");
     }
     let text = |attribute: &AttributeTypeAndValue<'_>| attribute.as_str().map(str::to_owned).ok();
-    let mut asked = ParsedRequest {
+    let mut csr = ParsedRequest {
         subject: subject.as_raw().to_vec(),
         key: parsed.certification_request_info.subject_pki.raw.to_vec(),
         common_name: subject.iter_common_name().find_map(text).unwrap_or_default(),
@@ -78,10 +78,10 @@ pub fn read(der: &CertificateSigningRequestDer<'_>) -> Result<ParsedRequest, &'s
     for extension in parsed.requested_extensions().into_iter().flatten() {
         let ParsedExtension::SubjectAlternativeName(alternative) = extension else { continue };
         for name in &alternative.general_names {
-            asked.names.extend(known_name(name)?);
+            csr.names.extend(known_name(name)?);
         }
     }
-    Ok(asked)
+    Ok(csr)
 }
 
 fn known_name(name: &GeneralName<'_>) -> Result<Option<SanType>, &'static str> {
@@ -121,12 +121,12 @@ pub fn usages(object: &Value) -> Vec<&str> {
 }
 
 /// Validates a CSR against its signer's rules. Returns the violation, if any.
-pub fn refuse(object: &Value, asked: &ParsedRequest) -> Option<String> {
-    let (usages, kinds) = (usages(object), asked.san_types());
+pub fn refuse(object: &Value, parsed: &ParsedRequest) -> Option<String> {
+    let (usages, kinds) = (usages(object), parsed.san_types());
     let is_host = |kind: &str| matches!(kind, "DNS" | "IP");
     let not_allowed = |kind: &&str| format!("{kind} subjectAltNames are not allowed");
     let no_node = || {
-        let is_node = asked.common_name.starts_with("system:node:");
+        let is_node = parsed.common_name.starts_with("system:node:");
         (!is_node).then(|| "subject common name does not begin with system:node:".to_owned())
     };
     match object["spec"]["signerName"].as_str().unwrap_or_default() {
@@ -135,7 +135,7 @@ pub fn refuse(object: &Value, asked: &ParsedRequest) -> Option<String> {
             None => (!usages.contains(&"client auth"))
                 .then(|| "missing required usage for client certificate: client auth".to_owned()),
         },
-        KUBELET_CLIENT | KUBELET_SERVING if asked.organizations != ["system:nodes"] => {
+        KUBELET_CLIENT | KUBELET_SERVING if parsed.organizations != ["system:nodes"] => {
             Some("subject organization is not system:nodes".to_owned())
         }
         KUBELET_CLIENT => kinds.first().map(not_allowed).or_else(no_node).or_else(|| mismatch(&usages, "client auth")),
@@ -165,9 +165,9 @@ pub fn kubelet_permissions(object: &Value) -> Option<Vec<(&'static str, &'static
     if object["spec"]["signerName"] != KUBELET_CLIENT {
         return None;
     }
-    let asked = read(&der(object)?).ok().filter(|asked| refuse(object, asked).is_none())?;
+    let parsed = read(&der(object)?).ok().filter(|parsed| refuse(object, parsed).is_none())?;
     let mut permissions = Vec::new();
-    if object["spec"]["username"] == asked.common_name.as_str() {
+    if object["spec"]["username"] == parsed.common_name.as_str() {
         let message = "Auto approving self kubelet client certificate after SubjectAccessReview.";
         permissions.push(("selfnodeclient", message));
     }

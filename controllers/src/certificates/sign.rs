@@ -70,8 +70,8 @@ impl Signer {
     /// Issues the certificate for an approved CSR. Returns base64-encoded PEM, for `status.certificate`.
     pub fn sign(&self, object: &Value, now: Timestamp) -> Result<String, SignerError> {
         let der = request::der(object).ok_or(SignerError::NoRequest)?;
-        let asked = request::read(&der).map_err(|why| SignerError::Refused(why.to_owned()))?;
-        if let Some(why) = request::refuse(object, &asked) {
+        let parsed = request::read(&der).map_err(|why| SignerError::Refused(why.to_owned()))?;
+        if let Some(why) = request::refuse(object, &parsed) {
             return Err(SignerError::Refused(why));
         }
         if now >= self.end {
@@ -89,10 +89,10 @@ impl Signer {
         parameters.use_authority_key_identifier_extension = true;
         parameters.key_usages = usages.iter().filter_map(|usage| key_usage(usage)).collect();
         parameters.extended_key_usages = usages.iter().filter_map(|usage| extended_usage(usage)).collect();
-        parameters.subject_alt_names = asked.names;
-        let made = parameters.signed_by(&PlaceholderKey(&asked.key), &self.issuer)?;
+        parameters.subject_alt_names = parsed.names;
+        let made = parameters.signed_by(&PlaceholderKey(&parsed.key), &self.issuer)?;
         let sign = |signed: &[u8]| self.issuer.key().sign(signed).ok();
-        let made = subject::replace(made.der(), &asked.subject, &asked.key, sign).ok_or(SignerError::Subject)?;
+        let made = subject::replace(made.der(), &parsed.subject, &parsed.key, sign).ok_or(SignerError::Subject)?;
         Ok(BASE64_STANDARD.encode(pem(&made)))
     }
 }
@@ -174,8 +174,8 @@ mod tests {
     fn client_certificate_has_requested_subject_usage_and_lifetime() {
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let usages = ["digital signature", "key encipherment", "client auth"];
-        let asked = object(request::CLIENT, "jane", "developers", &usages);
-        let certificate = signer().sign(&asked, now).unwrap();
+        let csr = object(request::CLIENT, "jane", "developers", &usages);
+        let certificate = signer().sign(&csr, now).unwrap();
         assert_eq!(expiry(&certificate), Some("2026-01-01T01:00:00Z".parse().unwrap()));
         let pem = BASE64_STANDARD.decode(certificate).unwrap();
         let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
@@ -187,8 +187,8 @@ mod tests {
     #[test]
     fn signs_with_kubeadm_and_openssl_ca_keys() {
         for pem in [include_str!("rsa.pem"), include_str!("p384.pem")] {
-            let asked = object(request::CLIENT, "jane", "developers", &["client auth"]);
-            let signed = Signer::from_pem(pem, pem).unwrap().sign(&asked, Timestamp::now()).unwrap();
+            let csr = object(request::CLIENT, "jane", "developers", &["client auth"]);
+            let signed = Signer::from_pem(pem, pem).unwrap().sign(&csr, Timestamp::now()).unwrap();
             let signed = BASE64_STANDARD.decode(signed).unwrap();
             let (_, made) = x509_parser::pem::parse_x509_pem(&signed).unwrap();
             let (_, authority) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
@@ -206,9 +206,9 @@ mod tests {
         let signer = Signer::from_pem(&authority.pem(), &key.serialize_pem()).unwrap();
         let group = |number: u64| DnType::CustomDnType(vec![2, 5, 4, number]);
         let subject = [(DnType::OrganizationName, "a".into()), (group(10), "b".into()), (DnType::CommonName, "jane".into())];
-        let mut asked = object(request::CLIENT, "jane", "a", &["client auth"]);
-        asked["spec"]["request"] = json!(BASE64_STANDARD.encode(asking(&subject)));
-        let pem = BASE64_STANDARD.decode(signer.sign(&asked, Timestamp::now()).unwrap()).unwrap();
+        let mut csr = object(request::CLIENT, "jane", "a", &["client auth"]);
+        csr["spec"]["request"] = json!(BASE64_STANDARD.encode(asking(&subject)));
+        let pem = BASE64_STANDARD.decode(signer.sign(&csr, Timestamp::now()).unwrap()).unwrap();
         let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
         let made = pem.parse_x509().unwrap();
         let groups: Vec<_> = made.subject().iter_organization().map(|group| group.as_str().unwrap()).collect();
@@ -262,9 +262,9 @@ mod tests {
     fn certificate_does_not_outlive_the_ca() {
         let authority = include_str!("p384.pem");
         let (signer, end) = (Signer::from_pem(authority, authority).unwrap(), end_of(authority.as_bytes()).unwrap());
-        let asked = object(request::CLIENT, "jane", "developers", &["client auth"]);
-        assert_eq!(expiry(&signer.sign(&asked, end - jiff::SignedDuration::from_mins(1)).unwrap()), Some(end));
-        assert!(matches!(signer.sign(&asked, end), Err(SignerError::Expired(_))));
+        let csr = object(request::CLIENT, "jane", "developers", &["client auth"]);
+        assert_eq!(expiry(&signer.sign(&csr, end - jiff::SignedDuration::from_mins(1)).unwrap()), Some(end));
+        assert!(matches!(signer.sign(&csr, end), Err(SignerError::Expired(_))));
     }
 
     #[test]
@@ -281,11 +281,11 @@ mod tests {
         let bad = [format!("x{root}{}", asking(&node)), asking(&other_node), asking(&hidden_group), asking(&unreadable)];
         for (number, pem) in bad.iter().enumerate() {
             for signer_name in [request::KUBELET_CLIENT, request::CLIENT] {
-                let mut asked = object(signer_name, "system:node:a", "system:nodes", &["digital signature", "client auth"]);
-                assert!(signer().sign(&asked, Timestamp::UNIX_EPOCH).is_ok());
-                asked["spec"]["request"] = json!(BASE64_STANDARD.encode(pem));
-                assert!(signer().sign(&asked, Timestamp::UNIX_EPOCH).is_err(), "{number} by {signer_name}");
-                assert_eq!(request::kubelet_permissions(&asked), None, "{number}");
+                let mut csr = object(signer_name, "system:node:a", "system:nodes", &["digital signature", "client auth"]);
+                assert!(signer().sign(&csr, Timestamp::UNIX_EPOCH).is_ok());
+                csr["spec"]["request"] = json!(BASE64_STANDARD.encode(pem));
+                assert!(signer().sign(&csr, Timestamp::UNIX_EPOCH).is_err(), "{number} by {signer_name}");
+                assert_eq!(request::kubelet_permissions(&csr), None, "{number}");
             }
         }
     }

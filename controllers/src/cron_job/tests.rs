@@ -36,16 +36,16 @@ fn decide(job: &CronJob, existing: &str, now: &str) -> (Option<String>, Vec<&'st
     let names = |jobs: &[Arc<Job>]| jobs.iter().map(|job| job.metadata.name.clone()).collect::<Vec<_>>();
     let mut gone = names(&plan.replace);
     gone.extend(names(&plan.prune));
-    let told = plan.events.iter().map(|(_, reason, _)| *reason).collect();
-    (plan.start.map(|at| at.to_string()), told, gone, plan.requeue_after.map(|again| again.as_secs()))
+    let received = plan.events.iter().map(|(_, reason, _)| *reason).collect();
+    (plan.start.map(|at| at.to_string()), received, gone, plan.requeue_after.map(|again| again.as_secs()))
 }
 
 #[test]
 fn job_is_started_once_per_scheduled_time() {
     let plain = || cron_job(json!({}), json!({}));
     assert_eq!(decide(&plain(), "", "2026-01-01T00:04:00Z"), (None, vec![], vec![], Some(60)));
-    let (start, told, _, again) = decide(&plain(), "", "2026-01-01T00:05:01Z");
-    assert_eq!((start.as_deref(), told, again), (Some("2026-01-01T00:05:00Z"), vec![], Some(299)));
+    let (start, events, _, again) = decide(&plain(), "", "2026-01-01T00:05:01Z");
+    assert_eq!((start.as_deref(), events, again), (Some("2026-01-01T00:05:00Z"), vec![], Some(299)));
     let started = cron_job(json!({}), json!({"lastScheduleTime": "2026-01-01T00:05:00Z"}));
     assert_eq!(decide(&started, "", "2026-01-01T00:05:01Z").0, None);
     let (start, ..) = decide(&started, "", "2026-01-01T00:17:00Z");
@@ -59,8 +59,8 @@ fn starting_deadline_applies_and_many_missed_starts_are_reported() {
     let late = cron_job(json!({"startingDeadlineSeconds": 30}), json!({}));
     assert_eq!(decide(&late, "", "2026-01-01T00:05:20Z").0.as_deref(), Some("2026-01-01T00:05:00Z"));
     assert_eq!(decide(&late, "", "2026-01-01T00:05:50Z").0, None);
-    let (start, told, ..) = decide(&cron_job(json!({}), json!({})), "", "2026-02-01T00:02:00Z");
-    assert_eq!((start.as_deref(), told), (Some("2026-02-01T00:00:00Z"), vec!["TooManyMissedTimes"]));
+    let (start, events, ..) = decide(&cron_job(json!({}), json!({})), "", "2026-02-01T00:02:00Z");
+    assert_eq!((start.as_deref(), events), (Some("2026-02-01T00:00:00Z"), vec!["TooManyMissedTimes"]));
 }
 
 #[test]
@@ -68,19 +68,19 @@ fn concurrency_policy_allows_forbids_or_replaces_active_jobs() {
     let at = "2026-01-01T00:05:01Z";
     let case = |policy: &str| cron_job(json!({"concurrencyPolicy": policy}), active(&["a"]));
     assert!(decide(&case("Allow"), "a", at).0.is_some());
-    let (start, told, ..) = decide(&case("Forbid"), "a", at);
-    assert_eq!((start, told), (None, vec!["JobAlreadyActive"]));
+    let (start, events, ..) = decide(&case("Forbid"), "a", at);
+    assert_eq!((start, events), (None, vec!["JobAlreadyActive"]));
     let (start, _, gone, _) = decide(&case("Replace"), "a", at);
     assert_eq!((start.is_some(), gone), (true, vec!["a".to_owned()]));
-    let (start, told, ..) = decide(&case("Forbid"), "a+", at);
-    assert_eq!((start.is_some(), told), (true, vec!["SawCompletedJob"]));
+    let (start, events, ..) = decide(&case("Forbid"), "a+", at);
+    assert_eq!((start.is_some(), events), (true, vec!["SawCompletedJob"]));
 }
 
 #[test]
 fn active_list_is_updated_and_history_is_pruned() {
     let job = cron_job(json!({"successfulJobsHistoryLimit": 1, "failedJobsHistoryLimit": 0}), active(&["a", "gone"]));
-    let (_, told, gone, _) = decide(&job, "a+ b+ c! d", "2026-01-01T00:04:00Z");
-    assert_eq!(told, ["SawCompletedJob", "UnexpectedJob", "MissingJob"]);
+    let (_, events, gone, _) = decide(&job, "a+ b+ c! d", "2026-01-01T00:04:00Z");
+    assert_eq!(events, ["SawCompletedJob", "UnexpectedJob", "MissingJob"]);
     assert_eq!(gone, ["a", "c"]);
     let status = plan(&job, &jobs("a+"), "2026-01-01T00:04:00Z".parse().unwrap()).status;
     assert_eq!(status.last_successful_time.unwrap().to_string(), "2026-01-01T00:03:00Z");
@@ -88,11 +88,11 @@ fn active_list_is_updated_and_history_is_pruned() {
 
 #[test]
 fn invalid_schedules_produce_warning_events() {
-    let told = |spec: Value| decide(&cron_job(spec, json!({})), "", "2026-01-01T00:06:00Z").1;
-    assert_eq!(told(json!({"schedule": "nonsense"})), ["UnparseableSchedule"]);
-    assert_eq!(told(json!({"timeZone": "Nowhere"})), ["UnknownTimeZone"]);
-    assert_eq!(told(json!({"schedule": "0 0 31 2 *"})), ["InvalidSchedule"]);
-    assert_eq!(told(json!({"schedule": "TZ=UTC 0 0 * * *"})), ["UnsupportedSchedule"]);
+    let events_of = |spec: Value| decide(&cron_job(spec, json!({})), "", "2026-01-01T00:06:00Z").1;
+    assert_eq!(events_of(json!({"schedule": "nonsense"})), ["UnparseableSchedule"]);
+    assert_eq!(events_of(json!({"timeZone": "Nowhere"})), ["UnknownTimeZone"]);
+    assert_eq!(events_of(json!({"schedule": "0 0 31 2 *"})), ["InvalidSchedule"]);
+    assert_eq!(events_of(json!({"schedule": "TZ=UTC 0 0 * * *"})), ["UnsupportedSchedule"]);
 }
 
 #[test]

@@ -144,11 +144,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn scale_up_event_is_recorded_only_for_nonzero_replicas() {
-        for (replicas, is_told) in [(2, true), (0, false)] {
+        for (replicas, is_reported) in [(2, true), (0, false)] {
             let deployment = rolled_back(&json!({"replicas": replicas})).swap_remove(0);
             let hash = template::hash(&deployment["spec"]["template"], 0);
             let words = format!("Scaled up replica set web-{hash} from 0 to {replicas}");
-            assert_eq!(testing::records_event(&[start], [deployment], &words).await, is_told, "{words}");
+            assert_eq!(testing::records_event(&[start], [deployment], &words).await, is_reported, "{words}");
         }
     }
 
@@ -163,9 +163,9 @@ mod tests {
         let refusal =
             json!({"kind": "Status", "status": "Failure", "code": 403, "reason": "Forbidden", "message": "exceeded quota"});
         let says_why = |deployment: &Value| {
-            let told = &deployment["status"]["conditions"][0];
-            let message = told["message"].as_str().unwrap_or_default();
-            told["reason"] == "ReplicaSetCreateError" && message.ends_with("exceeded quota")
+            let condition = &deployment["status"]["conditions"][0];
+            let message = condition["message"].as_str().unwrap_or_default();
+            condition["reason"] == "ReplicaSetCreateError" && message.ends_with("exceeded quota")
         };
         let documents = [("/apis/apps/v1/namespaces/n/replicasets", refusal)];
         testing::work_until_changed(&[start], [deployment], documents, ("apps/v1/deployments", "n/web"), says_why).await;

@@ -158,9 +158,9 @@ pub fn refused(deployment: &Workload, set: &str, message: String, now: Timestamp
     deployment.spec.progress_deadline_seconds?;
     let mut conditions = deployment.conditions();
     let known = conditions.iter().any(|one| one.reason == CREATE_ERROR && one.message.contains(&format!("\"{set}\"")));
-    let told = dated(&conditions, "Progressing", "False", CREATE_ERROR, message, now, false);
+    let progressing = dated(&conditions, "Progressing", "False", CREATE_ERROR, message, now, false);
     conditions.retain(|condition| condition.r#type != "Progressing");
-    conditions.push(told);
+    conditions.push(progressing);
     (!known).then(|| json!({ "conditions": conditions }))
 }
 

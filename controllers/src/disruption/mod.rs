@@ -69,10 +69,10 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::enqueue_changed(&context.budgets, &queue);
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
     context.pods.on_change(move |change| {
-        let told = |pod: &Pod| {
+        let last_reported = |pod: &Pod| {
             (pod.metadata.labels.clone(), pod.metadata.is_deleted(), pod.is_ready(), pod.metadata.controller().cloned())
         };
-        if change.old.as_deref().map(told) == change.new.as_deref().map(told) {
+        if change.old.as_deref().map(last_reported) == change.new.as_deref().map(last_reported) {
             return;
         }
         let budgets = all.budgets.in_namespace(&change.key.namespace);

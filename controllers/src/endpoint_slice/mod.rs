@@ -140,7 +140,7 @@ pub fn on_services_of_pods(
 ) {
     let all = Arc::clone(services);
     pods.on_change(move |change| {
-        let told = |pod: &Pod| {
+        let project = |pod: &Pod| {
             let meta = &pod.metadata;
             (
                 meta.labels.clone(),
@@ -151,7 +151,7 @@ pub fn on_services_of_pods(
                 pod.spec.node_name.clone(),
             )
         };
-        if change.old.as_deref().map(told) == change.new.as_deref().map(told) {
+        if change.old.as_deref().map(project) == change.new.as_deref().map(project) {
             return;
         }
         let services = all.in_namespace(&change.key.namespace);

@@ -354,9 +354,10 @@ mod tests {
         let there =
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "there", "namespace": "n", "uid": "there"}});
         let failure = json!({"kind": "Status", "code": 500, "reason": "InternalError", "message": "cannot be decrypted"});
-        let is_told = |object: &Value| object["metadata"]["ownerReferences"].as_array().is_some_and(|owners| owners.len() == 1);
+        let is_reported =
+            |object: &Value| object["metadata"]["ownerReferences"].as_array().is_some_and(|owners| owners.len() == 1);
         let documents = [("/api/v1/secrets", failure)];
-        testing::work_until_changed(&[start], [owned, there], documents, ("v1/configmaps", "n/owned"), is_told).await;
+        testing::work_until_changed(&[start], [owned, there], documents, ("v1/configmaps", "n/owned"), is_reported).await;
     }
 
     #[tokio::test(start_paused = true)]
@@ -372,8 +373,8 @@ mod tests {
         ];
         let path = "/api/v1/namespaces/n/configmaps/owner";
         for (time, is_let_go) in [(SYNC_TIMEOUT / 2, false), (SYNC_TIMEOUT * 2, true)] {
-            let asked = testing::requests_within(&[start], [owner.clone()], documents.clone(), time, path).await;
-            assert_eq!(asked > 0, is_let_go, "within {time:?}");
+            let requests = testing::requests_within(&[start], [owner.clone()], documents.clone(), time, path).await;
+            assert_eq!(requests > 0, is_let_go, "within {time:?}");
         }
     }
 }

@@ -159,7 +159,7 @@ impl<'a> Snapshot<'a> {
         }
         let (name, age) = (&meta.name, seconds(meta, self.now));
         let (namespace, service) = (&parent.namespace, &parent.name);
-        let (reason, words, patience) = if !parent.group.is_empty() || parent.resource != "services" {
+        let (reason, words, grace) = if !parent.group.is_empty() || parent.resource != "services" {
             let words = format!("IPAddress {name} appears to have been modified, not referencing a Service: cleaning up");
             ("IPAddressNotAllocated", words, 0)
         } else if self.by_service.contains_key(&(&**namespace, &**service)) {
@@ -169,7 +169,7 @@ impl<'a> Snapshot<'a> {
             let words = format!("IPAddress: {name} for Service {namespace}/{service} appears to have leaked: cleaning up");
             ("IPAddressNotAllocated", words, ORPHAN_SECONDS)
         };
-        (age >= patience).then(|| Finding {
+        (age >= grace).then(|| Finding {
             address: name.clone(),
             service: (namespace.clone(), service.clone()),
             about: reference(meta, IP_ADDRESSES),
@@ -298,8 +298,8 @@ mod tests {
     fn modified_ip_address_is_recreated_or_deleted() {
         let mut bare = IpAddress::clone(&address("10.96.0.5", "a"));
         bare.metadata.labels.clear();
-        let anew = ("10.96.0.5".to_owned(), "", Repair::Recreate("10.96.0.5".to_owned()));
-        assert_eq!(found(&[service("a", "10.96.0.5")], &[Arc::new(bare)]), [anew]);
+        let recreated = ("10.96.0.5".to_owned(), "", Repair::Recreate("10.96.0.5".to_owned()));
+        assert_eq!(found(&[service("a", "10.96.0.5")], &[Arc::new(bare)]), [recreated]);
         let mut moved = IpAddress::clone(&address("10.96.0.6", "a"));
         moved.spec.parent_ref.resource = "gateways".to_owned();
         let gone = ("10.96.0.6".to_owned(), "IPAddressNotAllocated", Repair::Delete("10.96.0.6".to_owned()));

@@ -225,13 +225,13 @@ fn claim_owners_match_retention_policy() {
 #[test]
 fn terminating_claim_blocks_its_pod_and_events_back_off() {
     let set = set(1, json!({"volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {}}]}));
-    let told = |second: &str| {
+    let reported = |second: &str| {
         let claim = json!({"metadata": {"name": "data-web-0", "deletionTimestamp": format!("2026-01-01T00:00:{second}Z")}});
         let claim: Arc<Claim> = Arc::new(serde_json::from_value(claim).unwrap());
         decide_with(&set, "", &|_| Some(Arc::clone(&claim)))
     };
     assert_eq!(
-        ["59", "58", "57", "56"].map(told),
+        ["59", "58", "57", "56"].map(reported),
         ["0 waits for data-web-0", "0 waits for data-web-0", "", "0 waits for data-web-0"]
     );
 }

@@ -135,9 +135,9 @@ pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) ->
 
 /// Whether a bound claim's request has just grown beyond its capacity. The driver's external resizer expands the volume.
 fn requests_expansion(claim: &Claim, before: Option<&Claim>) -> bool {
-    let asked = |claim: &Claim| quantity(&claim.spec.resources["requests"]);
-    let has_grown = before.is_none_or(|before| asked(claim) > asked(before));
-    claim.status["phase"] == "Bound" && has_grown && asked(claim) > quantity(&claim.status["capacity"])
+    let requested = |claim: &Claim| quantity(&claim.spec.resources["requests"]);
+    let has_grown = before.is_none_or(|before| requested(claim) > requested(before));
+    claim.status["phase"] == "Bound" && has_grown && requested(claim) > quantity(&claim.status["capacity"])
 }
 
 async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKey) -> Reconciled {
@@ -385,8 +385,8 @@ mod tests {
 
     #[test]
     fn expansion_is_detected_only_when_request_grows_beyond_capacity() {
-        let claim = |asked: &str, has: &str| {
-            let claim = json!({"spec": {"resources": {"requests": {"storage": asked}}}, "status": {"phase": "Bound", "capacity": {"storage": has}}});
+        let claim = |requested: &str, has: &str| {
+            let claim = json!({"spec": {"resources": {"requests": {"storage": requested}}}, "status": {"phase": "Bound", "capacity": {"storage": has}}});
             serde_json::from_value::<Claim>(claim).unwrap_or_default()
         };
         assert!(requests_expansion(&claim("2Gi", "1Gi"), Some(&claim("1Gi", "1Gi"))));

@@ -354,11 +354,14 @@ mod tests {
 
     #[test]
     fn mismatch_with_requested_volume_is_reported() {
-        let message =
-            |asked: Value, reference: Value| match claim_step(&claim(asked, json!({})), &[volume("v", "2Gi", reference)], &[]) {
-                ClaimStep::Warn(reason, message) => format!("{reason}: {message}"),
-                other => format!("{other:?}"),
-            };
+        let message = |requested: Value, reference: Value| match claim_step(
+            &claim(requested, json!({})),
+            &[volume("v", "2Gi", reference)],
+            &[],
+        ) {
+            ClaimStep::Warn(reason, message) => format!("{reason}: {message}"),
+            other => format!("{other:?}"),
+        };
         let cases = [
             (json!({"resources": {"requests": {"storage": "3Gi"}}}), "requested PV is too small"),
             (json!({"storageClassName": "slow"}), "storageClassName does not match"),
@@ -366,9 +369,12 @@ mod tests {
             (json!({"volumeMode": "Block"}), "incompatible volumeMode"),
             (json!({"accessModes": ["ReadWriteMany"]}), "incompatible accessMode"),
         ];
-        for (mut asked, wanted) in cases {
-            asked["volumeName"] = json!("v");
-            assert_eq!(message(asked, Value::Null), format!("VolumeMismatch: Cannot bind to requested volume \"v\": {wanted}"));
+        for (mut requested, wanted) in cases {
+            requested["volumeName"] = json!("v");
+            assert_eq!(
+                message(requested, Value::Null),
+                format!("VolumeMismatch: Cannot bind to requested volume \"v\": {wanted}")
+            );
         }
         let taken = message(json!({"volumeName": "v"}), reference("x"));
         assert_eq!(taken, "FailedBinding: volume \"v\" already bound to a different claim.");

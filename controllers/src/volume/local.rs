@@ -251,8 +251,8 @@ async fn delete_directory(context: &VolumeContext, volume: &Volume) -> Result<()
         // The node has left the cluster, so there is no directory to delete.
         return Ok(());
     }
-    let asked = context.client().request(Method::DELETE, directory_url(node, &meta.name), "", Bytes::new()).await;
-    asked.map(drop).inspect_err(|error| {
+    let response = context.client().request(Method::DELETE, directory_url(node, &meta.name), "", Bytes::new()).await;
+    response.map(drop).inspect_err(|error| {
         let words = format!("cannot delete the directory on node {node}, will retry: {error}");
         context.recorder.by("persistentvolume-controller").event(
             &reference(meta, PERSISTENT_VOLUMES),

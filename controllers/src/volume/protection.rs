@@ -213,8 +213,9 @@ pub fn start_ephemeral(context: &Arc<Context>, cancel: CancellationToken) -> Box
 async fn reconcile_ephemeral(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(pod) = context.pods.get(&key.namespace, &key.name).filter(|pod| !pod.metadata.is_deleted()) else { return Ok(None) };
     let owner = Owner { key: PODS, meta: &pod.metadata };
-    let asked = pod.spec.volumes.iter().filter_map(|volume| Some((volume, &volume.ephemeral.as_ref()?.volume_claim_template)));
-    for (volume, template) in asked {
+    let requested =
+        pod.spec.volumes.iter().filter_map(|volume| Some((volume, &volume.ephemeral.as_ref()?.volume_claim_template)));
+    for (volume, template) in requested {
         let name = format!("{}-{}", key.name, volume.name);
         let warn = |why: String| {
             let words = format!("ephemeral volume {}: {why}", volume.name);

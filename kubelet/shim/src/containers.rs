@@ -213,9 +213,9 @@ mod tests {
     /// Writes before the rename, between the rename and the reopen, and afterwards, with a partial line pending at each step.
     #[test]
     fn log_rotation_loses_no_lines() {
-        let folder = tempfile::tempdir().unwrap();
-        let (log_path, old) = (folder.path().join("c/0.log"), folder.path().join("c/0.log.1"));
-        let source = folder.path().join("output");
+        let directory = tempfile::tempdir().unwrap();
+        let (log_path, old) = (directory.path().join("c/0.log"), directory.path().join("c/0.log.1"));
+        let source = directory.path().join("output");
         let mut writer = File::create(&source).unwrap();
         let output = Output::new("stdout", File::open(&source).unwrap().into(), false);
         let container = Container {
@@ -250,8 +250,8 @@ mod tests {
 
     #[test]
     fn log_is_not_world_readable() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = open_log(&folder.path().join("c/0.log")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let log = open_log(&directory.path().join("c/0.log")).unwrap();
         assert_eq!(log.metadata().unwrap().mode() & 0o007, 0);
     }
 }

@@ -72,7 +72,7 @@ fn find(program: &str, path: &str) -> Result<PathBuf, String> {
     if program.is_empty() {
         return Err(not_found());
     }
-    path.split(':').find_map(|folder| runnable(&Path::new(folder).join(program)).ok()).ok_or_else(not_found)
+    path.split(':').find_map(|directory| runnable(&Path::new(directory).join(program)).ok()).ok_or_else(not_found)
 }
 
 fn runnable(path: &Path) -> Result<PathBuf, Errno> {

@@ -206,9 +206,9 @@ mod tests {
         let mut log = tempfile::tempfile().unwrap();
         let mut sent = Vec::new();
         while output.awaited().1 == PollFlags::POLLIN {
-            let piece = text(CHUNK_BYTES_MAX);
-            writer.write_all(&piece).unwrap();
-            sent.extend(piece);
+            let chunk = text(CHUNK_BYTES_MAX);
+            writer.write_all(&chunk).unwrap();
+            sent.extend(chunk);
             output.pump(&mut log);
         }
         let last = text(DEFAULT_PIPE_BYTES);

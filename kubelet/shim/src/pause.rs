@@ -126,15 +126,15 @@ mod tests {
             return assert!(alone.args(["--ignored", "--exact", name]).env(ALONE, "1").status().unwrap().success());
         }
         let process = start(CloneFlags::CLONE_NEWPID, None).unwrap();
-        let folder = std::path::Path::new("/proc").join(process.to_string());
-        let status = || fs::read_to_string(folder.join("status")).unwrap();
+        let directory = std::path::Path::new("/proc").join(process.to_string());
+        let status = || fs::read_to_string(directory.join("status")).unwrap();
         let began = Instant::now();
         while !status().contains("Uid:\t65535") {
             assert!(began.elapsed() < Duration::from_secs(30), "{}", status());
             std::thread::yield_now();
         }
         assert!(status().contains("CapPrm:\t0000000000000000"));
-        assert_eq!(fs::read_dir(folder.join("root")).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(directory.join("root")).unwrap().count(), 0);
         kill(process, Signal::SIGKILL).unwrap();
         waitpid(process, None).unwrap();
     }

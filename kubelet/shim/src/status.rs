@@ -51,8 +51,8 @@ pub fn write(path: &Path, status: &ContainerStatus, durable: bool) -> io::Result
         file.sync_all()?;
     }
     fs::rename(&temporary, path)?;
-    if let (true, Some(folder)) = (durable, path.parent()) {
-        File::open(folder)?.sync_all()?;
+    if let (true, Some(directory)) = (durable, path.parent()) {
+        File::open(directory)?.sync_all()?;
     }
     Ok(())
 }
@@ -88,8 +88,8 @@ mod tests {
 
     #[test]
     fn status_file_round_trips() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("status.json");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("status.json");
         let status = ContainerStatus { id: "c".into(), exit_code: 2, ..ContainerStatus::default() };
         write(&path, &status, true).unwrap();
         assert_eq!(serde_json::from_slice::<ContainerStatus>(&fs::read(&path).unwrap()).unwrap(), status);

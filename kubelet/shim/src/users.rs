@@ -35,19 +35,19 @@ pub fn enter(first: u32, namespaces: CloneFlags, share_processes: bool) -> anyho
     let mut made = namespaces | CloneFlags::CLONE_NEWUSER;
     made.set(CloneFlags::CLONE_NEWPID, share_processes);
     let process = pause::start(made, Some(reader.into()))?;
-    let folder = Path::new("/proc").join(process.to_string());
+    let directory = Path::new("/proc").join(process.to_string());
     for map in ["uid_map", "gid_map"] {
-        fs::write(folder.join(map), format!("0 {first} {USERS_OF_A_POD}")).with_context(|| format!("cannot write {map}"))?;
+        fs::write(directory.join(map), format!("0 {first} {USERS_OF_A_POD}")).with_context(|| format!("cannot write {map}"))?;
     }
     for (name, namespace) in
         [("net", CloneFlags::CLONE_NEWNET), ("uts", CloneFlags::CLONE_NEWUTS), ("ipc", CloneFlags::CLONE_NEWIPC)]
     {
         if namespaces.contains(namespace) {
-            setns(File::open(folder.join("ns").join(name))?, namespace)
+            setns(File::open(directory.join("ns").join(name))?, namespace)
                 .with_context(|| format!("cannot enter the {name} namespace"))?;
         }
     }
-    sandbox::pin_namespace(&folder.join("ns/user"), USERS)?;
+    sandbox::pin_namespace(&directory.join("ns/user"), USERS)?;
     if share_processes {
         File::from(writer).write_all(b"1")?;
         return Ok(Some(process));

@@ -73,12 +73,12 @@ fn memory_left(group: &Path) -> Option<u64> {
 /// The cgroups of the node and of this process, with their ancestors.
 fn groups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
     let of_node = ["cpu", "cpuset", "memory"].into_iter().filter_map(|controller| hierarchies.folder(controller, ""));
-    let folders = of_node.chain(own_cgroups(hierarchies)).collect::<Vec<_>>();
-    let around = |folder: &PathBuf| {
-        let groups = folder.ancestors().take_while(|group| *group != Path::new("/sys/fs"));
+    let directories = of_node.chain(own_cgroups(hierarchies)).collect::<Vec<_>>();
+    let around = |directory: &PathBuf| {
+        let groups = directory.ancestors().take_while(|group| *group != Path::new("/sys/fs"));
         groups.map(Path::to_owned).collect::<Vec<_>>()
     };
-    folders.iter().flat_map(around).collect()
+    directories.iter().flat_map(around).collect()
 }
 
 /// This process's cgroups, which may be outside the node's root cgroup.
@@ -161,18 +161,18 @@ mod tests {
 
     #[test]
     fn limits_and_headroom_are_read_from_cgroup_v1_and_v2() {
-        let folder = tempfile::tempdir().unwrap();
-        let write = |file: &str, value: &str| fs::write(folder.path().join(file), value).unwrap();
-        assert_eq!(read_bounds(folder.path()), Bounds::default());
+        let directory = tempfile::tempdir().unwrap();
+        let write = |file: &str, value: &str| fs::write(directory.path().join(file), value).unwrap();
+        assert_eq!(read_bounds(directory.path()), Bounds::default());
         write("memory.max", "max\n");
         write("cpu.max", "50000 100000\n");
-        assert_eq!(read_bounds(folder.path()), Bounds { cpu_millis: Some(500), memory_bytes: None });
+        assert_eq!(read_bounds(directory.path()), Bounds { cpu_millis: Some(500), memory_bytes: None });
         write("memory.limit_in_bytes", "1073741824\n");
         write("cpuset.effective_cpus", "1\n");
-        assert_eq!(read_bounds(folder.path()).memory_bytes, Some(1_073_741_824));
-        assert_eq!(memory_left(folder.path()), None);
+        assert_eq!(read_bounds(directory.path()).memory_bytes, Some(1_073_741_824));
+        assert_eq!(memory_left(directory.path()), None);
         write("memory.usage_in_bytes", "1073741824\n");
         write("memory.stat", "inactive_file 1\ntotal_inactive_file 1000\n");
-        assert_eq!(memory_left(folder.path()), Some(1000), "inactive file cache counts as free memory");
+        assert_eq!(memory_left(directory.path()), Some(1000), "inactive file cache counts as free memory");
     }
 }

@@ -16,13 +16,13 @@ impl Hierarchies {
             Version::V2 => disks(&self.read("io", path, "io.stat"), ["rbytes=", "wbytes="]),
         };
         let processes = self.read("cpu", path, "cgroup.procs");
-        let folder = |process: &str| Path::new("/proc").join(process);
-        let first = processes.lines().next().map(|process| folder(process).join("limits"));
+        let directory = |process: &str| Path::new("/proc").join(process);
+        let first = processes.lines().next().map(|process| directory(process).join("limits"));
         let limits = first.and_then(|file| fs::read_to_string(file).ok()).unwrap_or_default();
         let (mut open_files, mut sockets) = (0, 0);
         for process in processes.lines().take(PROCESSES_MAX) {
             // The process may have exited already.
-            for file in fs::read_dir(folder(process).join("fd")).into_iter().flatten().flatten() {
+            for file in fs::read_dir(directory(process).join("fd")).into_iter().flatten().flatten() {
                 open_files += 1;
                 let to = fs::read_link(file.path()).unwrap_or_default();
                 sockets += u64::from(to.to_string_lossy().starts_with("socket:"));
@@ -71,14 +71,14 @@ mod tests {
 
     #[test]
     fn disk_stats_match_between_cgroup_v1_and_v2() {
-        let figures = |text: &str, words| -> Vec<_> {
+        let stats = |text: &str, words| -> Vec<_> {
             disks(text, words).into_iter().map(|disk| (disk.number, disk.read, disk.written)).collect()
         };
         let first = "4095:1 Read 10\n4095:1 Write 20\n4095:1 Total 30\n4095:7 Read 1\nTotal 31\n";
         let second = "4095:1 rbytes=10 wbytes=20 rios=2 wios=3\n4095:7 rbytes=1 wbytes=0 rios=1 wios=0\n";
         let expected = [((4095, 1), 10, 20), ((4095, 7), 1, 0)];
-        assert_eq!(figures(first, ["Read ", "Write "]), expected);
-        assert_eq!(figures(second, ["rbytes=", "wbytes="]), expected);
+        assert_eq!(stats(first, ["Read ", "Write "]), expected);
+        assert_eq!(stats(second, ["rbytes=", "wbytes="]), expected);
     }
 
     #[test]

@@ -56,8 +56,8 @@ impl Hierarchies {
 
     /// A cgroup's creation time, approximated by its mtime, in nanoseconds since the epoch.
     pub fn created_at(&self, path: &str) -> i64 {
-        let times = self.folders(path).into_iter().filter_map(|(_, folder)| fs::metadata(folder).ok());
-        times.map(|folder| folder.mtime().saturating_mul(1_000_000_000)).min().unwrap_or(0)
+        let times = self.folders(path).into_iter().filter_map(|(_, directory)| fs::metadata(directory).ok());
+        times.map(|directory| directory.mtime().saturating_mul(1_000_000_000)).min().unwrap_or(0)
     }
 
     pub fn version(&self) -> Version {
@@ -93,12 +93,12 @@ impl Hierarchies {
     pub fn named(&self, path: &str) -> Vec<(String, PathBuf)> {
         let mut named = Vec::new();
         for hierarchy in &self.mounted {
-            let folder = self.below(hierarchy, path);
+            let directory = self.below(hierarchy, path);
             let name = hierarchy.mount_point.file_name().unwrap_or_default().to_string_lossy().into_owned();
             if name.contains(',') {
-                named.extend(name.split(',').map(|part| (part.to_owned(), folder.clone())));
+                named.extend(name.split(',').map(|part| (part.to_owned(), directory.clone())));
             }
-            named.push((name, folder));
+            named.push((name, directory));
         }
         named
     }
@@ -106,13 +106,13 @@ impl Hierarchies {
     /// Creates a cgroup and its ancestors, and writes its settings.
     pub fn create(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
         for hierarchy in &self.mounted {
-            let mut folder = hierarchy.mount_point.clone();
+            let mut directory = hierarchy.mount_point.clone();
             for part in self.root.join(path.trim_matches('/')).iter() {
                 if self.version == Version::V2 {
-                    enable_controllers(&folder);
+                    enable_controllers(&directory);
                 }
-                folder.push(part);
-                make(&folder, hierarchy)?;
+                directory.push(part);
+                make(&directory, hierarchy)?;
             }
         }
         self.apply(path, settings)
@@ -121,11 +121,11 @@ impl Hierarchies {
     /// Writes settings to an existing cgroup.
     pub fn apply(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
         for setting in settings {
-            let Some(folder) = self.folder(setting.controller, path) else {
+            let Some(directory) = self.folder(setting.controller, path) else {
                 tracing::debug!(controller = setting.controller, "controller is not mounted; its limit is not enforced");
                 continue;
             };
-            let file = folder.join(setting.file);
+            let file = directory.join(setting.file);
             if setting.is_optional && !file.exists() {
                 continue;
             }
@@ -139,20 +139,20 @@ impl Hierarchies {
 
     /// Kills all processes in a cgroup and its descendants.
     pub fn kill(&self, path: &str) {
-        for (_, folder) in self.folders(path) {
-            kill_tree(&folder);
+        for (_, directory) in self.folders(path) {
+            kill_tree(&directory);
         }
     }
 
     /// Removes a cgroup and its descendants, killing their processes. Succeeds if it does not exist.
     pub fn remove(&self, path: &str) -> io::Result<()> {
         let deadline = Instant::now() + REMOVE_DEADLINE;
-        for (_, folder) in self.folders(path) {
-            while let Err(error) = remove_tree(&folder) {
+        for (_, directory) in self.folders(path) {
+            while let Err(error) = remove_tree(&directory) {
                 if Instant::now() > deadline {
                     return Err(error);
                 }
-                kill_tree(&folder);
+                kill_tree(&directory);
                 thread::sleep(REMOVE_PAUSE);
             }
         }
@@ -165,18 +165,18 @@ impl Hierarchies {
 }
 
 /// Creates one cgroup directory. A new cpuset is empty and accepts no process, so it gets its parent's CPUs and memory nodes.
-fn make(folder: &Path, hierarchy: &Hierarchy) -> io::Result<()> {
-    match fs::create_dir(folder) {
+fn make(directory: &Path, hierarchy: &Hierarchy) -> io::Result<()> {
+    match fs::create_dir(directory) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
-        Err(error) => return Err(io::Error::new(error.kind(), format!("cannot create {}: {error}", folder.display()))),
+        Err(error) => return Err(io::Error::new(error.kind(), format!("cannot create {}: {error}", directory.display()))),
     }
     if hierarchy.controllers.iter().any(|controller| controller == "cpuset") {
         for file in ["cpuset.cpus", "cpuset.mems"] {
-            if let Some(parent) = folder.parent() {
+            if let Some(parent) = directory.parent() {
                 let value = fs::read_to_string(parent.join(file))?;
                 if !value.trim().is_empty() {
-                    fs::write(folder.join(file), value.trim())?;
+                    fs::write(directory.join(file), value.trim())?;
                 }
             }
         }
@@ -185,38 +185,38 @@ fn make(folder: &Path, hierarchy: &Hierarchy) -> io::Result<()> {
 }
 
 /// Enables controllers for a v2 cgroup's children, one per write, so that a missing controller does not fail the others.
-fn enable_controllers(folder: &Path) {
+fn enable_controllers(directory: &Path) {
     for controller in ["cpu", "cpuset", "memory", "pids", "io", "hugetlb"] {
         // Fails if the cgroup has processes of its own; writing the limit then reports the error.
-        let _ = fs::write(folder.join("cgroup.subtree_control"), format!("+{controller}"));
+        let _ = fs::write(directory.join("cgroup.subtree_control"), format!("+{controller}"));
     }
 }
 
-fn kill_tree(folder: &Path) {
+fn kill_tree(directory: &Path) {
     // Needs cgroup v2 and Linux 5.14; the signals below are the fallback.
-    let _ = fs::write(folder.join("cgroup.kill"), "1");
-    for child in children(folder) {
+    let _ = fs::write(directory.join("cgroup.kill"), "1");
+    for child in children(directory) {
         kill_tree(&child);
     }
-    let processes = fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
+    let processes = fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
     for pid in processes.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1) {
         // The process may have exited already.
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
     }
 }
 
-fn remove_tree(folder: &Path) -> io::Result<()> {
-    for child in children(folder) {
+fn remove_tree(directory: &Path) -> io::Result<()> {
+    for child in children(directory) {
         remove_tree(&child)?;
     }
-    match fs::remove_dir(folder) {
+    match fs::remove_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
 }
 
-fn children(folder: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+fn children(directory: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
 }
 
@@ -306,8 +306,8 @@ mod tests {
     fn cgroup_directories_are_below_the_node_root() {
         let (version, mounted) = parse_mounts(V1);
         let hierarchies = Hierarchies { version, mounted, root: "kontiki/dev/server-1".into() };
-        let folder = hierarchies.folder("cpuacct", "kubepods/pod1").map(|path| path.to_string_lossy().into_owned());
-        assert_eq!(folder.as_deref(), Some("/sys/fs/cgroup/cpu,cpuacct/kontiki/dev/server-1/kubepods/pod1"));
+        let directory = hierarchies.folder("cpuacct", "kubepods/pod1").map(|path| path.to_string_lossy().into_owned());
+        assert_eq!(directory.as_deref(), Some("/sys/fs/cgroup/cpu,cpuacct/kontiki/dev/server-1/kubepods/pod1"));
         let named: Vec<_> = hierarchies.named("kubepods").into_iter().map(|(name, _)| name).collect();
         assert_eq!(named, ["cpu", "cpuacct", "cpu,cpuacct", "memory"]);
         assert_eq!(hierarchies.folder("pids", "kubepods"), None);

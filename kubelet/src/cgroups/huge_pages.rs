@@ -15,14 +15,14 @@ pub type Pages = BTreeMap<u64, u64>;
 /// The node's huge page pools, read once at startup.
 pub static OF_NODE: LazyLock<Pages> = LazyLock::new(|| read(Path::new("/sys/kernel/mm/hugepages")));
 
-fn read(folder: &Path) -> Pages {
+fn read(directory: &Path) -> Pages {
     let one = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let kibibytes = name.strip_prefix(PREFIX)?.strip_suffix("kB")?.parse::<u64>().ok()?;
         let count = fs::read_to_string(entry.path().join("nr_hugepages")).ok()?.trim().parse::<u64>().ok()?;
         Some((kibibytes * 1024, kibibytes * 1024 * count))
     };
-    fs::read_dir(folder).into_iter().flatten().flatten().filter_map(one).collect()
+    fs::read_dir(directory).into_iter().flatten().flatten().filter_map(one).collect()
 }
 
 /// Formats a size in its largest whole unit (K, M or G), followed by the suffix `end`.
@@ -46,9 +46,9 @@ impl Hierarchies {
     /// Sets a cgroup's limit for each of the node's huge page pools. Sizes missing from `wanted` get a limit of zero.
     pub fn limit_pages(&self, path: &str, wanted: &Pages) -> io::Result<()> {
         let file = if self.version() == Version::V1 { "limit_in_bytes" } else { "max" };
-        let Some(folder) = self.folder("hugetlb", path) else { return Ok(()) };
+        let Some(directory) = self.folder("hugetlb", path) else { return Ok(()) };
         for size in OF_NODE.iter().filter(|(_, all)| **all > 0).map(|(size, _)| size) {
-            let file = folder.join(format!("hugetlb.{}.{file}", cgroup_name(*size)));
+            let file = directory.join(format!("hugetlb.{}.{file}", cgroup_name(*size)));
             // Without the hugetlb controller, the limit is not enforced.
             if file.exists() {
                 fs::write(file, wanted.get(size).copied().unwrap_or(0).to_string())?;
@@ -65,12 +65,12 @@ mod tests {
 
     #[test]
     fn preallocated_pools_are_read_from_sysfs() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         for (name, count) in [("hugepages-2048kB", "3\n"), ("hugepages-1048576kB", "0\n"), ("hugepages-64kB", "1\n")] {
-            fs::create_dir(folder.path().join(name)).unwrap();
-            fs::write(folder.path().join(name).join("nr_hugepages"), count).unwrap();
+            fs::create_dir(directory.path().join(name)).unwrap();
+            fs::write(directory.path().join(name).join("nr_hugepages"), count).unwrap();
         }
-        let found: Vec<_> = read(folder.path()).into_iter().map(|(size, bytes)| (resource(size), bytes)).collect();
+        let found: Vec<_> = read(directory.path()).into_iter().map(|(size, bytes)| (resource(size), bytes)).collect();
         let wanted = [("hugepages-64Ki", 64 << 10), ("hugepages-2Mi", 6 << 20), ("hugepages-1Gi", 0)];
         assert_eq!(found, wanted.map(|(name, bytes)| (name.to_owned(), bytes)));
         assert_eq!(

@@ -17,7 +17,7 @@ impl Hierarchies {
 
     /// Reads a cgroup interface file; empty if it cannot be read.
     pub(super) fn read(&self, controller: &str, path: &str, file: &str) -> String {
-        self.folder(controller, path).and_then(|folder| fs::read_to_string(folder.join(file)).ok()).unwrap_or_default()
+        self.folder(controller, path).and_then(|directory| fs::read_to_string(directory.join(file)).ok()).unwrap_or_default()
     }
 }
 

@@ -107,14 +107,14 @@ const LISTS: [&str; 1] = ["enforceNodeAllocatable"];
 
 /// The fixed fields with their values, as a running kubelet reports them. Fields without a value are omitted.
 pub fn fixed_values() -> serde_json::Map<String, serde_json::Value> {
-    let mut told = serde_json::json!({});
+    let mut fields = serde_json::json!({});
     for (path, values) in FIXED_FIELDS {
         let value = values.first().and_then(|text| serde_norway::from_str::<serde_json::Value>(text).ok());
         let Some(value) = value else { continue };
-        let place = path.split('.').fold(&mut told, |place, name| &mut place[name]);
+        let place = path.split('.').fold(&mut fields, |place, name| &mut place[name]);
         *place = if LISTS.contains(path) { serde_json::json!([value]) } else { value };
     }
-    told.as_object_mut().map(std::mem::take).unwrap_or_default()
+    fields.as_object_mut().map(std::mem::take).unwrap_or_default()
 }
 
 /// Returns an error message for each unknown field or unsupported value. `obeyed` are the fields that are parsed elsewhere.
@@ -149,7 +149,7 @@ fn check_fields(group: &str, fields: &Mapping, obeyed: Option<&Mapping>, found: 
 fn format_value(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
-        Value::Sequence(values) => values.iter().map(in_words).collect::<Vec<_>>().join(","),
+        Value::Sequence(values) => values.iter().map(format_value).collect::<Vec<_>>().join(","),
         other => serde_norway::to_string(other).unwrap_or_default().trim_end().to_owned(),
     }
 }

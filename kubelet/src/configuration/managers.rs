@@ -50,11 +50,11 @@ impl Policy {
 
 impl Configuration {
     /// Applies and validates the managers' fields. The reservations and eviction thresholds must be read first.
-    pub(super) fn read_placement(&mut self, file: &File, mistakes: &mut ValidationErrors) {
+    pub(super) fn read_placement(&mut self, file: &File, errors: &mut ValidationErrors) {
         if let Some(list) = file.reserved_system_cpus.as_ref().filter(|list| !list.is_empty()) {
             let reserved = topology::parse(list);
             if reserved.is_empty() {
-                mistakes.add("reservedSystemCPUs", list, "must be a list such as 0,2-3");
+                errors.add("reservedSystemCPUs", list, "must be a list such as 0,2-3");
             }
             // `reservedSystemCPUs` overrides the CPU of `kubeReserved` and `systemReserved`.
             let [kubelet, system] = &mut self.reserved;
@@ -65,61 +65,61 @@ impl Configuration {
             "" | "none" => {}
             "static" if self.reserved.iter().all(|reserved| reserved.cpu_millis == 0) => {
                 let why = "the static policy requires systemReserved.cpu + kubeReserved.cpu to be greater than zero";
-                mistakes.add("cpuManagerPolicy", "static", why);
+                errors.add("cpuManagerPolicy", "static", why);
             }
             "static" => self.cpu_policy.is_exclusive = true,
-            other => mistakes.add("cpuManagerPolicy", other, "must be none or static"),
+            other => errors.add("cpuManagerPolicy", other, "must be none or static"),
         }
         for (option, text) in &file.cpu_manager_policy_options {
             let field = format!("cpuManagerPolicyOptions[{option}]");
             match (option.as_str(), parse_bool(text)) {
-                (_, None) => mistakes.add(&field, text, "must be true or false"),
+                (_, None) => errors.add(&field, text, "must be true or false"),
                 ("full-pcpus-only", Some(is_on)) => self.cpu_policy.has_whole_cores = is_on,
                 ("strict-cpu-reservation", Some(is_on)) => self.cpu_policy.is_strict = is_on,
                 (other, Some(false)) if UNSUPPORTED_CPU_OPTIONS.contains(&other) => {}
-                _ => mistakes.add(&field, text, "this kubelet supports only full-pcpus-only and strict-cpu-reservation"),
+                _ => errors.add(&field, text, "this kubelet supports only full-pcpus-only and strict-cpu-reservation"),
             }
         }
-        self.read_rules(file, mistakes);
+        self.read_rules(file, errors);
         match file.memory_manager_policy.as_deref().unwrap_or_default() {
             "" | "None" if file.reserved_memory.is_empty() => {}
             "" | "None" => {
-                mistakes.add("reservedMemory", file.reserved_memory.len(), "requires memoryManagerPolicy: Static");
+                errors.add("reservedMemory", file.reserved_memory.len(), "requires memoryManagerPolicy: Static");
             }
-            "Static" => self.memory_of_nodes = Some(self.reserved_memory(file, mistakes)),
-            other => mistakes.add("memoryManagerPolicy", other, "must be None or Static"),
+            "Static" => self.memory_of_nodes = Some(self.reserved_memory(file, errors)),
+            other => errors.add("memoryManagerPolicy", other, "must be None or Static"),
         }
     }
 
-    fn read_rules(&mut self, file: &File, mistakes: &mut ValidationErrors) {
+    fn read_rules(&mut self, file: &File, errors: &mut ValidationErrors) {
         let policy = file.topology_manager_policy.as_deref().filter(|policy| !policy.is_empty()).unwrap_or("none");
         match POLICIES.iter().find(|(name, _)| *name == policy) {
             Some((_, policy)) => self.placement.policy = *policy,
-            None => mistakes.add("topologyManagerPolicy", policy, "must be none, best-effort, restricted or single-numa-node"),
+            None => errors.add("topologyManagerPolicy", policy, "must be none, best-effort, restricted or single-numa-node"),
         }
         match file.topology_manager_scope.as_deref().unwrap_or_default() {
             "" | "container" => {}
             "pod" => self.placement.is_per_pod = true,
-            other => mistakes.add("topologyManagerScope", other, "must be container or pod"),
+            other => errors.add("topologyManagerScope", other, "must be container or pod"),
         }
         for (option, text) in &file.topology_manager_policy_options {
             let field = format!("topologyManagerPolicyOptions[{option}]");
             match option.as_str() {
                 "prefer-closest-numa-nodes" => match parse_bool(text) {
                     Some(is_on) => self.placement.prefers_near = is_on,
-                    None => mistakes.add(&field, text, "must be true or false"),
+                    None => errors.add(&field, text, "must be true or false"),
                 },
                 "max-allowable-numa-nodes" => match text.parse() {
                     Ok(most) if most >= self.placement.nodes_max => self.placement.nodes_max = most,
-                    _ => mistakes.add(&field, text, "must be a number of at least 8"),
+                    _ => errors.add(&field, text, "must be a number of at least 8"),
                 },
-                _ => mistakes.add(&field, text, "unknown option"),
+                _ => errors.add(&field, text, "unknown option"),
             }
         }
     }
 
     /// Reserved bytes by NUMA node. The total must equal the reservations plus the hard eviction threshold.
-    fn reserved_memory(&self, file: &File, mistakes: &mut ValidationErrors) -> BTreeMap<u32, Amounts> {
+    fn reserved_memory(&self, file: &File, errors: &mut ValidationErrors) -> BTreeMap<u32, Amounts> {
         let mut nodes = BTreeMap::<u32, Amounts>::new();
         let mut total = 0;
         for one in &file.reserved_memory {
@@ -130,7 +130,7 @@ impl Configuration {
                         total += bytes;
                         nodes.entry(one.numa_node).or_default().insert(kind.clone(), bytes);
                     }
-                    None => mistakes.add(&format!("reservedMemory[{kind}]"), text, "must be a quantity of memory"),
+                    None => errors.add(&format!("reservedMemory[{kind}]"), text, "must be a quantity of memory"),
                 }
             }
         }
@@ -144,7 +144,7 @@ impl Configuration {
         if let Some(wanted) = wanted.filter(|wanted| *wanted != total) {
             let why =
                 format!("must be {wanted} bytes of memory in total: the sum of kubeReserved, systemReserved and evictionHard");
-            mistakes.add("reservedMemory", total, &why);
+            errors.add("reservedMemory", total, &why);
         }
         nodes
     }

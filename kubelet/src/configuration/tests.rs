@@ -102,9 +102,9 @@ fn shutdown_grace_periods_are_sorted_by_priority() {
 
 #[test]
 fn validation_errors_are_aggregated_and_name_unknown_fields() {
-    let told = validation_errors("containerLogMaxSize: much\ncontainerLogMaxFiles: 1\nshutdownGracePeriod: soon\nkind: Pod");
+    let messages = validation_errors("containerLogMaxSize: much\ncontainerLogMaxFiles: 1\nshutdownGracePeriod: soon\nkind: Pod");
     for part in ["containerLogMaxSize \"much\"", "containerLogMaxFiles 1", "shutdownGracePeriod \"soon\"", "kind \"Pod\""] {
-        assert!(told.contains(part), "{part}: {told}");
+        assert!(messages.contains(part), "{part}: {messages}");
     }
     assert!(validation_errors("shutdownGracePeriod: 5s\nshutdownGracePeriodCriticalPods: 6s").contains("at most"));
     let unknown =
@@ -163,12 +163,12 @@ volumeStatsAggPeriod: 0s
 
 #[test]
 fn fixed_settings_are_reported_and_accepted_as_input() {
-    let told = serde_json::Value::Object(fixed_values());
-    assert_eq!(told["cgroupsPerQOS"], true);
-    assert_eq!(told["healthzPort"], 10248);
-    assert_eq!(told["authorization"]["webhook"]["cacheAuthorizedTTL"], "5m0s");
-    assert_eq!(told["enforceNodeAllocatable"], serde_json::json!(["pods"]));
-    assert_eq!(validation_errors(&told.to_string()), "");
+    let fields = serde_json::Value::Object(fixed_values());
+    assert_eq!(fields["cgroupsPerQOS"], true);
+    assert_eq!(fields["healthzPort"], 10248);
+    assert_eq!(fields["authorization"]["webhook"]["cacheAuthorizedTTL"], "5m0s");
+    assert_eq!(fields["enforceNodeAllocatable"], serde_json::json!(["pods"]));
+    assert_eq!(validation_errors(&fields.to_string()), "");
 }
 
 #[test]
@@ -186,7 +186,7 @@ tlsCipherSuites: [TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AE
 
 #[test]
 fn unsupported_settings_are_rejected_with_their_field_path() {
-    let told = validation_errors(
+    let messages = validation_errors(
         "authentication: {anonymous: {enabled: true}}\ncpuCFSQuota: false\nsyncFrequence: 1s\nlogging: {colour: red}",
     );
     for part in [
@@ -195,7 +195,7 @@ fn unsupported_settings_are_rejected_with_their_field_path() {
         "syncFrequence \"1s\": unknown field",
         "logging.colour \"red\": unknown field",
     ] {
-        assert!(told.contains(part), "{part}: {told}");
+        assert!(messages.contains(part), "{part}: {messages}");
     }
 }
 

@@ -14,13 +14,13 @@ const STEP: Duration = Duration::from_secs(10);
 
 /// Keeps the attach limits in the node's CSINode up to date. Never returns.
 pub async fn run(csi: &Csi) {
-    let mut asked: BTreeMap<String, Instant> = BTreeMap::new();
+    let mut last_queried: BTreeMap<String, Instant> = BTreeMap::new();
     loop {
         tokio::time::sleep(STEP).await;
         let drivers = csi.drivers.lock().clone();
-        asked.retain(|name, _| drivers.contains_key(name));
+        last_queried.retain(|name, _| drivers.contains_key(name));
         for (name, driver) in drivers {
-            let since = asked.entry(name.clone()).or_insert_with(Instant::now);
+            let since = last_queried.entry(name.clone()).or_insert_with(Instant::now);
             // A failed read is retried on the next tick.
             let period = csi.spec(&name).await.map_or(0, |spec| spec.node_allocatable_update_period_seconds);
             if !is_due(period, since.elapsed()) {

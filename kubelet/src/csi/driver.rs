@@ -53,16 +53,16 @@ impl Driver {
         if info.node_id.is_empty() {
             return Err("error adding CSI driver node info: driverNodeID must not be empty".to_owned());
         }
-        let said =
+        let response =
             plugin::within(INFO_TIMEOUT, node.node_get_capabilities(NodeGetCapabilitiesRequest {})).await.map_err(words)?;
-        let capabilities = said.capabilities.into_iter().filter_map(|one| one.r#type.map(|Type::Rpc(rpc)| rpc.r#type()));
+        let capabilities = response.capabilities.into_iter().filter_map(|one| one.r#type.map(|Type::Rpc(rpc)| rpc.r#type()));
         Ok((Self { capabilities: capabilities.collect(), node }, info))
     }
 
     /// Calls `NodeGetInfo`.
     pub async fn describe_node(&self) -> Result<NodeGetInfoResponse, String> {
-        let asked = plugin::within(INFO_TIMEOUT, self.node.clone().node_get_info(NodeGetInfoRequest {})).await;
-        asked.map_err(|status| plugin::error_message(&status))
+        let response = plugin::within(INFO_TIMEOUT, self.node.clone().node_get_info(NodeGetInfoRequest {})).await;
+        response.map_err(|status| plugin::error_message(&status))
     }
 
     /// Whether the driver has the capability.
@@ -72,8 +72,8 @@ impl Driver {
 
     /// Queries a volume's usage and health.
     pub async fn stats(&self, request: NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse, String> {
-        let asked = plugin::within(DEADLINE, self.node.clone().node_get_volume_stats(request)).await;
-        asked.map_err(|status| plugin::error_message(&status))
+        let response = plugin::within(DEADLINE, self.node.clone().node_get_volume_stats(request)).await;
+        response.map_err(|status| plugin::error_message(&status))
     }
 
     /// Expands a file system to fill its volume. Returns the gRPC status because error handling depends on the code.

@@ -51,13 +51,13 @@ pub fn growth(claim: &PersistentVolumeClaim, volume: &PersistentVolume, is_read:
         let own = storage(&status.capacity)?.parse::<Quantity>().ok()?;
         Some(own < capacity.parse().ok()?)
     };
-    let is_asked = match status.allocated_resource_statuses.as_ref().and_then(|statuses| statuses.get("storage")) {
-        Some(said) => said == "NodeResizePending" || said == "NodeResizeInProgress",
+    let is_requested = match status.allocated_resource_statuses.as_ref().and_then(|statuses| statuses.get("storage")) {
+        Some(resize_status) => resize_status == "NodeResizePending" || resize_status == "NodeResizeInProgress",
         // No controller records the resize status, so compare the sizes.
         None if allocated.is_none() => is_larger() == Some(true),
         None => conditions.iter().any(|condition| condition.type_ == PENDING && condition.status == "True"),
     };
-    is_asked.then(|| PendingExpansion {
+    is_requested.then(|| PendingExpansion {
         namespace: claim.metadata.namespace.clone().unwrap_or_default(),
         claim: claim.metadata.name.clone().unwrap_or_default(),
         capacity: allocated.unwrap_or(capacity),
@@ -105,8 +105,8 @@ impl PendingExpansion {
 
     async fn patch_status(&self, client: &Client, status: Value) -> Result<(), String> {
         let patch = Patch::Merge(json!({ "status": status }));
-        let said = client.patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &self.namespace, &self.claim, Some("status"), patch).await;
-        said.map(drop).map_err(|error| error.to_string())
+        let result = client.patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &self.namespace, &self.claim, Some("status"), patch).await;
+        result.map(drop).map_err(|error| error.to_string())
     }
 }
 
@@ -154,14 +154,14 @@ mod tests {
     fn pending_expansion_is_detected_from_pvc_status() {
         assert_eq!(asked(json!({"phase": "Bound", "capacity": {"storage": "2Gi"}})), None);
         assert_eq!(asked(json!({"capacity": {"storage": "1Gi"}})).unwrap().capacity, "2Gi");
-        let with = |said: &str| {
+        let with = |resize_status: &str| {
             let (capacity, allocated) = (json!({"storage": "1Gi"}), json!({"storage": "1500Mi"}));
-            let statuses = json!({"storage": said});
+            let statuses = json!({"storage": resize_status});
             asked(json!({"capacity": capacity, "allocatedResources": allocated, "allocatedResourceStatuses": statuses}))
         };
         assert_eq!((with("ControllerResizeInProgress"), with("NodeResizeInfeasible")), (None, None));
-        let asked = with("NodeResizePending").unwrap();
-        assert_eq!((asked.claim.as_str(), asked.capacity.as_str()), ("c", "1500Mi"));
+        let expansion = with("NodeResizePending").unwrap();
+        assert_eq!((expansion.claim.as_str(), expansion.capacity.as_str()), ("c", "1500Mi"));
     }
 
     #[test]

@@ -157,8 +157,8 @@ impl Csi {
         let mut tokens = serde_json::Map::new();
         for request in &spec.token_requests {
             let token = volumes::token(access, pod, &request.audience, request.expiration_seconds).await?;
-            let said = serde_json::json!({ "token": token.text, "expirationTimestamp": token.expires });
-            tokens.insert(request.audience.clone(), said);
+            let entry = serde_json::json!({ "token": token.text, "expirationTimestamp": token.expires });
+            tokens.insert(request.audience.clone(), entry);
         }
         Ok(serde_json::Value::Object(tokens).to_string())
     }

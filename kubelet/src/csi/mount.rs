@@ -151,12 +151,12 @@ impl Csi {
         if self.staged.lock().get(&name) == Some(&Staging::Done) {
             return Ok(());
         }
-        let folder = &passage.staging;
-        std::fs::create_dir_all(folder).map_err(|error| format!("create {folder}: {error}"))?;
+        let directory = &passage.staging;
+        std::fs::create_dir_all(directory).map_err(|error| format!("create {directory}: {error}"))?;
         let request = NodeStageVolumeRequest {
             volume_id: passage.wanted.handle.clone(),
             publish_context: passage.publish_context.clone(),
-            staging_target_path: folder.clone(),
+            staging_target_path: directory.clone(),
             volume_capability: Some(passage.capability.clone()),
             secrets: self.secret(passage.wanted.stage_secret.as_ref()).await?,
             volume_context: passage.wanted.attributes.clone(),

@@ -81,8 +81,8 @@ pub fn remove(place: &Path, mount: &str) -> io::Result<()> {
     gone(fs::remove_dir(place))
 }
 
-fn below(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
+fn below(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// Reads the record in a volume's directory, if any.

@@ -32,12 +32,12 @@ impl StatsCache {
     /// The stats of the volume published at `target`, from the cache if they are fresh.
     pub async fn measure(&self, target: &Path) -> VolumeStats {
         let last = *self.last.lock();
-        if let Some((_, told)) = last.filter(|(at, _)| at.elapsed() < CACHE_TTL) {
-            return told;
+        if let Some((_, cached)) = last.filter(|(at, _)| at.elapsed() < CACHE_TTL) {
+            return cached;
         }
-        let told = self.csi.measure(target).await;
-        *self.last.lock() = Some((Instant::now(), told));
-        told
+        let cached = self.csi.measure(target).await;
+        *self.last.lock() = Some((Instant::now(), cached));
+        cached
     }
 }
 
@@ -65,7 +65,7 @@ impl Csi {
             staging_target_path: if driver.can(rpc::Type::StageUnstageVolume) { text(&staging) } else { String::new() },
         };
         match driver.stats(request).await {
-            Ok(said) => stats_from_response(&said, driver.can(rpc::Type::VolumeCondition)),
+            Ok(response) => stats_from_response(&response, driver.can(rpc::Type::VolumeCondition)),
             Err(error) => {
                 tracing::debug!(volume = record.name, error, "cannot get volume stats from the CSI driver");
                 VolumeStats::default()
@@ -74,8 +74,8 @@ impl Csi {
     }
 }
 
-fn stats_from_response(said: &NodeGetVolumeStatsResponse, knows_condition: bool) -> VolumeStats {
-    let of = |unit: Unit| said.usage.iter().find(|usage| usage.unit() == unit);
+fn stats_from_response(response: &NodeGetVolumeStatsResponse, knows_condition: bool) -> VolumeStats {
+    let of = |unit: Unit| response.usage.iter().find(|usage| usage.unit() == unit);
     let amount = |value: i64| u64::try_from(value).unwrap_or(0);
     let room = |bytes: &VolumeUsage| FileSystem {
         capacity_bytes: amount(bytes.total),
@@ -83,7 +83,7 @@ fn stats_from_response(said: &NodeGetVolumeStatsResponse, knows_condition: bool)
         inodes: of(Unit::Inodes).map_or(0, |inodes| amount(inodes.total)),
         inodes_free: of(Unit::Inodes).map_or(0, |inodes| amount(inodes.available)),
     };
-    let condition = said.volume_condition.as_ref().filter(|_| knows_condition);
+    let condition = response.volume_condition.as_ref().filter(|_| knows_condition);
     VolumeStats { room: of(Unit::Bytes).map(room), is_abnormal: condition.map(|condition| condition.abnormal) }
 }
 
@@ -96,14 +96,14 @@ mod tests {
     #[test]
     fn driver_response_is_converted_to_usage_and_condition() {
         let usage = |unit: Unit, total, available| VolumeUsage { unit: unit.into(), total, available, used: total - available };
-        let said = NodeGetVolumeStatsResponse {
+        let response = NodeGetVolumeStatsResponse {
             usage: vec![usage(Unit::Inodes, 10, 4), usage(Unit::Bytes, 100, 30)],
             volume_condition: Some(VolumeCondition { abnormal: true, message: "slow".to_owned() }),
         };
         let room = FileSystem { capacity_bytes: 100, available_bytes: 30, inodes: 10, inodes_free: 4 };
-        assert_eq!(stats_from_response(&said, true), VolumeStats { room: Some(room), is_abnormal: Some(true) });
+        assert_eq!(stats_from_response(&response, true), VolumeStats { room: Some(room), is_abnormal: Some(true) });
         assert_eq!(
-            stats_from_response(&said, false).is_abnormal,
+            stats_from_response(&response, false).is_abnormal,
             None,
             "the condition is ignored without the VOLUME_CONDITION capability"
         );

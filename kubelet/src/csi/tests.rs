@@ -28,7 +28,7 @@ struct MockDriver {
     is_broken: std::sync::Arc<AtomicBool>,
     /// The error to return from `NodeStageVolume`.
     refusal: std::sync::Arc<Mutex<Option<Status>>>,
-    asked: std::sync::Arc<Mutex<Vec<&'static str>>>,
+    calls: std::sync::Arc<Mutex<Vec<&'static str>>>,
 }
 
 #[async_trait]
@@ -59,7 +59,7 @@ impl Node for MockDriver {
     }
 
     async fn node_stage_volume(&self, _: Request<NodeStageVolumeRequest>) -> Result<Response<NodeStageVolumeResponse>, Status> {
-        self.asked.lock().push("stage");
+        self.calls.lock().push("stage");
         self.refusal.lock().clone().map_or_else(|| Ok(Response::new(NodeStageVolumeResponse {})), Err)
     }
 
@@ -67,7 +67,7 @@ impl Node for MockDriver {
         &self,
         _: Request<NodeUnstageVolumeRequest>,
     ) -> Result<Response<NodeUnstageVolumeResponse>, Status> {
-        self.asked.lock().push("unstage");
+        self.calls.lock().push("unstage");
         Ok(Response::new(NodeUnstageVolumeResponse {}))
     }
 
@@ -208,20 +208,20 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
         let access = Access { client: &client, tokens: &tokens, csi: &csi, is_refresh: false };
         csi.mount(&access, &Pod::default(), &wanted, &volumes(pod)).await
     };
-    let asked = || std::mem::take(&mut *driver.asked.lock());
+    let requests = || std::mem::take(&mut *driver.calls.lock());
     mount("a").await.unwrap();
     mount("b").await.unwrap();
     csi.unmount_all(&volumes("a")).await;
-    assert_eq!(asked(), ["stage"], "the volume stays staged while another pod uses it");
+    assert_eq!(requests(), ["stage"], "the volume stays staged while another pod uses it");
     csi.unmount_all(&volumes("b")).await;
-    assert_eq!(asked(), ["unstage"]);
+    assert_eq!(requests(), ["unstage"]);
     for (refusal, expected) in
         [(Status::invalid_argument("never"), &["stage"][..]), (Status::deadline_exceeded("later"), &["stage", "unstage"])]
     {
         *driver.refusal.lock() = Some(refusal);
         mount("c").await.unwrap_err();
         csi.unmount_all(&volumes("c")).await;
-        assert_eq!(asked(), expected);
+        assert_eq!(requests(), expected);
         assert_eq!(records::staged(root.path()), []);
     }
 }

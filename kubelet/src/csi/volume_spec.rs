@@ -200,14 +200,14 @@ impl VolumeSpec {
             return HashMap::new();
         }
         let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref()).unwrap_or_default();
-        let told = [
+        let fields = [
             ("pod.name", model::name(pod)),
             ("pod.namespace", model::namespace(pod)),
             ("pod.uid", model::uid(pod)),
             ("serviceAccount.name", account),
             ("ephemeral", if self.is_ephemeral { "true" } else { "false" }),
         ];
-        told.into_iter().map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.to_owned())).collect()
+        fields.into_iter().map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.to_owned())).collect()
     }
 }
 
@@ -306,8 +306,11 @@ mod tests {
     fn pod_info_is_passed_only_with_pod_info_on_mount() {
         let wanted = VolumeSpec { is_ephemeral: true, ..VolumeSpec::default() };
         assert!(wanted.pod_information(&pod(), &DriverSpec::default()).is_empty());
-        let told = wanted.pod_information(&pod(), &DriverSpec { pod_info_on_mount: true, ..DriverSpec::default() });
-        assert_eq!((told["csi.storage.k8s.io/pod.uid"].as_str(), told["csi.storage.k8s.io/ephemeral"].as_str()), ("u", "true"));
+        let fields = wanted.pod_information(&pod(), &DriverSpec { pod_info_on_mount: true, ..DriverSpec::default() });
+        assert_eq!(
+            (fields["csi.storage.k8s.io/pod.uid"].as_str(), fields["csi.storage.k8s.io/ephemeral"].as_str()),
+            ("u", "true")
+        );
     }
 
     #[test]

@@ -58,7 +58,7 @@ struct Plugin {
 
 /// The node's plugins and their devices.
 pub struct DevicePlugins {
-    folder: PathBuf,
+    directory: PathBuf,
     health: NodeHealth,
     inventory: Mutex<Inventory>,
     plugins: Mutex<BTreeMap<String, Plugin>>,
@@ -75,13 +75,13 @@ pub struct DevicePlugins {
 impl DevicePlugins {
     /// Starts with no plugins and restores the allocations from the checkpoint.
     pub fn new(options: &Options, health: &NodeHealth, cancel: &CancellationToken) -> Arc<Self> {
-        let folder = options.root.join(FOLDER);
-        let inventory = records::read(&folder).unwrap_or_else(|error| {
+        let directory = options.root.join(FOLDER);
+        let inventory = records::read(&directory).unwrap_or_else(|error| {
             tracing::error!(%error, "cannot read the device allocations; restart the pods that use devices");
             Inventory::default()
         });
         Arc::new(Self {
-            folder,
+            directory,
             health: health.clone(),
             inventory: Mutex::new(inventory),
             plugins: Mutex::default(),
@@ -106,8 +106,8 @@ impl DevicePlugins {
             let Some(plugin) = self.plugin(&one.resource).filter(|plugin| plugin.options.pre_start_required) else { continue };
             let request = PreStartContainerRequest { device_ids: one.devices.iter().cloned().collect() };
             let mut client = plugin.client;
-            let told = plugin::within(DEADLINE, client.pre_start_container(request)).await;
-            told.map_err(|status| {
+            let last_reported = plugin::within(DEADLINE, client.pre_start_container(request)).await;
+            last_reported.map_err(|status| {
                 format!("device plugin PreStartContainer rpc failed with err: {}", plugin::error_message(&status))
             })?;
         }
@@ -172,7 +172,7 @@ impl DevicePlugins {
     }
 
     fn record(&self) {
-        if let Err(error) = records::write(&self.folder, &self.inventory.lock()) {
+        if let Err(error) = records::write(&self.directory, &self.inventory.lock()) {
             tracing::error!(%error, "cannot save the device allocations");
         }
     }
@@ -187,7 +187,7 @@ impl DevicePlugins {
 /// Picks `amount` devices from the candidates, honoring the plugin's preferred allocation.
 async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTreeSet<String>, String> {
     let Choice { kept, free } = choice;
-    let mut wish = Vec::new();
+    let mut preference = Vec::new();
     if plugin.options.get_preferred_allocation_available && kept.len() < amount {
         let request = ContainerPreferredAllocationRequest {
             available_device_ids: kept.iter().chain(&free).cloned().collect(),
@@ -200,12 +200,12 @@ async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTr
         let answer = answer.map_err(|status| {
             format!("device plugin GetPreferredAllocation rpc failed with err: {}", plugin::error_message(&status))
         })?;
-        wish = answer.container_responses.into_iter().flat_map(|one| one.device_ids).collect();
+        preference = answer.container_responses.into_iter().flat_map(|one| one.device_ids).collect();
     }
     // Ignore preferred devices that are not available.
-    let wished = wish.into_iter().filter(|device| free.contains(device));
+    let preferred_free = preference.into_iter().filter(|device| free.contains(device));
     let mut devices = kept;
-    for device in wished.collect::<Vec<_>>().into_iter().chain(free.iter().cloned()) {
+    for device in preferred_free.collect::<Vec<_>>().into_iter().chain(free.iter().cloned()) {
         if devices.len() >= amount {
             break;
         }

@@ -27,8 +27,8 @@ pub const FOLDER: &str = "pod-resources";
 const SOCKET: &str = "kubelet.sock";
 
 /// Serves the API until cancelled.
-pub async fn run(folder: PathBuf, pods: Pods, drivers: Drivers, cancel: CancellationToken) {
-    let listener = match listen(&folder.join(SOCKET)) {
+pub async fn run(directory: PathBuf, pods: Pods, drivers: Drivers, cancel: CancellationToken) {
+    let listener = match listen(&directory.join(SOCKET)) {
         Ok(listener) => listener,
         Err(error) => return tracing::error!(%error, "cannot start the PodResources API"),
     };

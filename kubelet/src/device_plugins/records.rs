@@ -30,8 +30,8 @@ struct Record {
 }
 
 /// Reads the checkpoint. Returns an empty inventory if there is none.
-pub fn read(folder: &Path) -> io::Result<Inventory> {
-    let Records { resources, held } = disk::read(&folder.join(FILE))?.unwrap_or_default();
+pub fn read(directory: &Path) -> io::Result<Inventory> {
+    let Records { resources, held } = disk::read(&directory.join(FILE))?.unwrap_or_default();
     let held = held.into_iter().map(|record| {
         let needs = BASE64_STANDARD.decode(record.needs).map_err(io::Error::other)?;
         let needs = ContainerAllocateResponse::decode(needs.as_slice()).map_err(io::Error::other)?;
@@ -43,7 +43,7 @@ pub fn read(folder: &Path) -> io::Result<Inventory> {
 }
 
 /// Writes the checkpoint atomically.
-pub fn write(folder: &Path, inventory: &Inventory) -> io::Result<()> {
+pub fn write(directory: &Path, inventory: &Inventory) -> io::Result<()> {
     let record = |held: &Allocation| Record {
         pod: held.pod.clone(),
         container: held.container.clone(),
@@ -52,7 +52,7 @@ pub fn write(folder: &Path, inventory: &Inventory) -> io::Result<()> {
         needs: BASE64_STANDARD.encode(held.needs.encode_to_vec()),
     };
     let held = inventory.held.iter().map(record).collect();
-    disk::replace(&folder.join(FILE), &Records { resources: inventory.resources.keys().cloned().collect(), held })
+    disk::replace(&directory.join(FILE), &Records { resources: inventory.resources.keys().cloned().collect(), held })
 }
 
 #[cfg(test)]
@@ -62,16 +62,16 @@ mod tests {
 
     #[test]
     fn checkpoint_round_trips_allocations() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(read(folder.path()).unwrap().held.is_empty());
+        let directory = tempfile::tempdir().unwrap();
+        assert!(read(directory.path()).unwrap().held.is_empty());
         let needs = ContainerAllocateResponse { envs: [("A".to_owned(), "1".to_owned())].into(), ..Default::default() };
         let (pod, container, resource) = ("1".to_owned(), "main".to_owned(), "example.com/gpu".to_owned());
         let held = Allocation { pod, container, resource: resource.clone(), devices: ["a".to_owned()].into(), needs };
         let inventory = Inventory { resources: [(resource, Vec::new())].into(), held: vec![held] };
-        write(folder.path(), &inventory).unwrap();
-        let found = read(folder.path()).unwrap();
+        write(directory.path(), &inventory).unwrap();
+        let found = read(directory.path()).unwrap();
         assert_eq!((found.held, found.resources), (inventory.held, inventory.resources));
-        std::fs::write(folder.path().join(FILE), "{").unwrap();
-        assert!(read(folder.path()).is_err());
+        std::fs::write(directory.path().join(FILE), "{").unwrap();
+        assert!(read(directory.path()).is_err());
     }
 }

@@ -38,7 +38,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves the registration socket until cancelled.
 pub async fn run(plugins: Arc<DevicePlugins>, cancel: CancellationToken) {
-    let listener = match listen(&plugins.folder) {
+    let listener = match listen(&plugins.directory) {
         Ok(listener) => listener,
         Err(error) => {
             return tracing::error!(%error, "cannot start the device plugin registration server; pods get no plugin devices");
@@ -58,11 +58,11 @@ pub async fn run(plugins: Arc<DevicePlugins>, cancel: CancellationToken) {
 }
 
 /// Binds the socket. First removes all existing sockets, which signals plugins to recreate theirs.
-fn listen(folder: &Path) -> io::Result<UnixListener> {
-    for entry in fs::read_dir(folder)?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_socket())) {
+fn listen(directory: &Path) -> io::Result<UnixListener> {
+    for entry in fs::read_dir(directory)?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_socket())) {
         fs::remove_file(entry.path())?;
     }
-    UnixListener::bind(folder.join(SOCKET))
+    UnixListener::bind(directory.join(SOCKET))
 }
 
 struct RegistrationService(Arc<DevicePlugins>);
@@ -87,7 +87,7 @@ impl Registration for RegistrationService {
             tracing::warn!(resource = resource_name, error = refusal, "a device plugin cannot register");
             return Err(Status::unknown(refusal));
         }
-        let endpoint = self.0.folder.join(endpoint);
+        let endpoint = self.0.directory.join(endpoint);
         let greeted = Arc::clone(&self.0).connect(resource_name.clone(), &endpoint).await;
         greeted.map_err(|error| {
             tracing::warn!(resource = resource_name, error, "a device plugin cannot register");
@@ -123,7 +123,7 @@ async fn options(client: &mut DevicePluginClient<Channel>) -> Result<Response<De
             Err(status) if status.code() == Code::Unavailable => {
                 tokio::time::sleep(PAUSE.mul_f64(rand::random_range(0.5..1.5))).await;
             }
-            told => return told,
+            result => return result,
         }
     }
 }
@@ -153,10 +153,10 @@ impl DevicePlugins {
         self.inventory.lock().resources.entry(resource.clone()).or_default();
         self.notify();
         // No timeout: some plugins discover their devices before they respond.
-        let told = client.list_and_watch(Empty {}).await.inspect_err(|status| {
+        let response = client.list_and_watch(Empty {}).await.inspect_err(|status| {
             tracing::warn!(resource, error = plugin::error_message(status), "cannot list the devices of a device plugin");
         });
-        let mut devices = stream::iter(told.map(Response::into_inner)).flatten();
+        let mut devices = stream::iter(response.map(Response::into_inner)).flatten();
         let is_newest = || self.plugins.lock().get(&resource).is_some_and(|plugin| plugin.number == number);
         tracing::info!(resource, "a device plugin has registered");
         while let Some(Ok(list)) = devices.next().await {

@@ -55,9 +55,9 @@ impl Health {
 
     /// A device's health and message, from the latest report by any of `endpoints`. `Unknown` if it is missing or expired.
     pub fn of(&self, endpoints: &[PathBuf], pool: &str, name: &str, now: Instant) -> (&'static str, Option<String>) {
-        let said = self.reports.lock();
+        let known = self.reports.lock();
         let device = (pool.to_owned(), name.to_owned());
-        let words = endpoints.iter().filter_map(|endpoint| said.get(endpoint)?.get(&device));
+        let words = endpoints.iter().filter_map(|endpoint| known.get(endpoint)?.get(&device));
         let newest = words.max_by_key(|(_, at)| *at).filter(|(word, at)| now.saturating_duration_since(*at) <= word.good_for);
         newest
             .map_or(("Unknown", None), |(word, _)| (word.state, Some(word.message.clone()).filter(|message| !message.is_empty())))
@@ -73,14 +73,14 @@ impl Health {
     fn take(&self, endpoint: &Path, devices: Vec<DeviceHealth>, now: Instant) {
         let mut said = self.reports.lock();
         let known = said.entry(endpoint.to_owned()).or_default();
-        let mut is_news = false;
+        let mut is_changed = false;
         for device in devices {
             let word = parse_report(&device);
             let device = device.device.unwrap_or_default();
             let before = known.insert((device.pool_name, device.device_name), (word.clone(), now));
-            is_news |= before.is_none_or(|(before, _)| before != word);
+            is_changed |= before.is_none_or(|(before, _)| before != word);
         }
-        if is_news {
+        if is_changed {
             self.changed.notify_one();
         }
     }
@@ -88,25 +88,25 @@ impl Health {
     async fn receive_reports(&self, driver: &Driver) -> Result<(), Status> {
         let mut client = DraResourceHealthClient::new(driver.channel.clone());
         let mut words = client.node_watch_resources(NodeWatchResourcesRequest {}).await?.into_inner();
-        while let Some(said) = words.message().await? {
-            self.take(&driver.endpoint, said.devices, Instant::now());
+        while let Some(response) = words.message().await? {
+            self.take(&driver.endpoint, response.devices, Instant::now());
         }
         Ok(())
     }
 }
 
-fn parse_report(said: &DeviceHealth) -> Report {
-    let state = match said.health() {
+fn parse_report(device_health: &DeviceHealth) -> Report {
+    let state = match device_health.health() {
         HealthStatus::Healthy => "Healthy",
         HealthStatus::Unhealthy => "Unhealthy",
         HealthStatus::Unknown => "Unknown",
     };
-    let mut message = said.message.clone();
+    let mut message = device_health.message.clone();
     if message.len() > MESSAGE_MAX {
         message.truncate(message.floor_char_boundary(MESSAGE_MAX - 3));
         message.push_str("...");
     }
-    let seconds = u64::try_from(said.health_check_timeout_seconds).ok().filter(|seconds| *seconds > 0);
+    let seconds = u64::try_from(device_health.health_check_timeout_seconds).ok().filter(|seconds| *seconds > 0);
     Report { state, message, good_for: seconds.map_or(GOOD_FOR, Duration::from_secs) }
 }
 
@@ -120,9 +120,9 @@ impl Claims {
     /// service.
     pub(super) async fn listen(self: Arc<Self>, driver: Driver) {
         loop {
-            let heard = self.health.receive_reports(&driver).await;
+            let received = self.health.receive_reports(&driver).await;
             self.health.forget(&driver.endpoint);
-            if heard.is_err_and(|status| status.code() == Code::Unimplemented) {
+            if received.is_err_and(|status| status.code() == Code::Unimplemented) {
                 return;
             }
             tokio::time::sleep(RETRY).await;
@@ -139,14 +139,18 @@ mod tests {
     #[test]
     fn health_report_expires_after_its_timeout() {
         let (health, driver, began) = (Health::default(), PathBuf::from("/d"), Instant::now());
-        let said = |name: &str, state: HealthStatus, seconds: i64| DeviceHealth {
+        let device_health = |name: &str, state: HealthStatus, seconds: i64| DeviceHealth {
             device: Some(DeviceIdentifier { pool_name: "p".to_owned(), device_name: name.to_owned() }),
             health: state.into(),
             health_check_timeout_seconds: seconds,
             message: "hot".to_owned(),
             ..DeviceHealth::default()
         };
-        health.take(&driver, vec![said("a", HealthStatus::Unhealthy, 0), said("b", HealthStatus::Healthy, 60)], began);
+        health.take(
+            &driver,
+            vec![device_health("a", HealthStatus::Unhealthy, 0), device_health("b", HealthStatus::Healthy, 60)],
+            began,
+        );
         let state =
             |name: &str, second: u64| health.of(std::slice::from_ref(&driver), "p", name, began + Duration::from_secs(second));
         assert_eq!(state("a", 30), ("Unhealthy", Some("hot".to_owned())));
@@ -158,8 +162,8 @@ mod tests {
 
     #[test]
     fn long_message_is_truncated_at_a_character_boundary() {
-        let said = DeviceHealth { message: "ä".repeat(MESSAGE_MAX), ..DeviceHealth::default() };
-        let message = parse_report(&said).message;
+        let device_health = DeviceHealth { message: "ä".repeat(MESSAGE_MAX), ..DeviceHealth::default() };
+        let message = parse_report(&device_health).message;
         assert!(message.len() <= MESSAGE_MAX && message.ends_with("ä..."), "{message}");
     }
 }

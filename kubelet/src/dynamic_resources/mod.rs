@@ -44,7 +44,7 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_
 pub struct Claims {
     client: Client,
     node: String,
-    folder: PathBuf,
+    directory: PathBuf,
     /// Registered instances by driver name. During a rolling update a driver has two instances, and the newer one is used.
     drivers: Mutex<BTreeMap<String, Vec<Driver>>>,
     /// Prepared claims by claim UID.
@@ -66,7 +66,7 @@ impl Claims {
         Arc::new(Self {
             client: options.client.clone(),
             node: options.node_name.clone(),
-            folder: options.root.clone(),
+            directory: options.root.clone(),
             drivers: Mutex::default(),
             prepared: Mutex::new(prepared),
             health: Health::default(),
@@ -103,7 +103,7 @@ impl Claims {
                 let devices =
                     devices.map_err(|error| format!("NodePrepareResources failed for ResourceClaim {}: {error}", claim.name))?;
                 if let Some(known) = self.prepared.lock().get_mut(&claim.uid) {
-                    known.to_ask.remove(&driver);
+                    known.needs_prepare.remove(&driver);
                     known.drivers.insert(driver.clone(), Some(devices));
                 }
             }
@@ -233,7 +233,7 @@ impl Claims {
     }
 
     fn record(&self) {
-        if let Err(error) = records::write(&self.folder, &self.prepared.lock()) {
+        if let Err(error) = records::write(&self.directory, &self.prepared.lock()) {
             tracing::error!(%error, "cannot save the prepared ResourceClaims");
         }
     }

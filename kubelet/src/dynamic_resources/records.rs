@@ -23,7 +23,7 @@ pub struct Prepared {
     pub drivers: BTreeMap<String, Option<Vec<Device>>>,
     /// Drivers that must prepare the claim again, because a node reboot may have discarded their state.
     #[serde(skip)]
-    pub to_ask: BTreeSet<String>,
+    pub needs_prepare: BTreeSet<String>,
 }
 
 /// A prepared device.
@@ -53,7 +53,8 @@ impl Prepared {
 
     /// The drivers that have not prepared the claim yet.
     pub fn left(&self) -> impl Iterator<Item = &String> {
-        let is_left = |(driver, devices): &(&String, &Option<Vec<Device>>)| devices.is_none() || self.to_ask.contains(*driver);
+        let is_left =
+            |(driver, devices): &(&String, &Option<Vec<Device>>)| devices.is_none() || self.needs_prepare.contains(*driver);
         self.drivers.iter().filter(is_left).map(|(driver, _)| driver)
     }
 
@@ -72,15 +73,15 @@ impl Device {
 }
 
 /// Reads the checkpoint, if any, and marks every claim to be prepared again.
-pub fn read(folder: &Path) -> io::Result<BTreeMap<String, Prepared>> {
-    let mut all: BTreeMap<String, Prepared> = disk::read(&folder.join(FILE))?.unwrap_or_default();
-    all.values_mut().for_each(|claim| claim.to_ask = claim.drivers.keys().cloned().collect());
+pub fn read(directory: &Path) -> io::Result<BTreeMap<String, Prepared>> {
+    let mut all: BTreeMap<String, Prepared> = disk::read(&directory.join(FILE))?.unwrap_or_default();
+    all.values_mut().for_each(|claim| claim.needs_prepare = claim.drivers.keys().cloned().collect());
     Ok(all)
 }
 
 /// Writes the checkpoint atomically.
-pub fn write(folder: &Path, prepared: &BTreeMap<String, Prepared>) -> io::Result<()> {
-    disk::replace(&folder.join(FILE), prepared)
+pub fn write(directory: &Path, prepared: &BTreeMap<String, Prepared>) -> io::Result<()> {
+    disk::replace(&directory.join(FILE), prepared)
 }
 
 #[cfg(test)]
@@ -90,16 +91,16 @@ mod tests {
 
     #[test]
     fn restored_claims_are_marked_to_be_prepared_again() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(read(folder.path()).unwrap().is_empty());
+        let directory = tempfile::tempdir().unwrap();
+        assert!(read(directory.path()).unwrap().is_empty());
         let mut claim = Prepared::new("n", "c");
         claim.pods.insert("1".to_owned());
         claim.drivers.insert("a".to_owned(), Some(vec![Device { cdi: vec!["a/b=c".into()], ..Device::default() }]));
         claim.drivers.insert("b".to_owned(), None);
-        write(folder.path(), &BTreeMap::from([("u".to_owned(), claim.clone())])).unwrap();
+        write(directory.path(), &BTreeMap::from([("u".to_owned(), claim.clone())])).unwrap();
         assert!(claim.left().eq(["b"]), "driver a has already prepared the claim");
-        claim.to_ask = ["a", "b"].map(str::to_owned).into();
-        assert_eq!(read(folder.path()).unwrap(), BTreeMap::from([("u".to_owned(), claim)]));
+        claim.needs_prepare = ["a", "b"].map(str::to_owned).into();
+        assert_eq!(read(directory.path()).unwrap(), BTreeMap::from([("u".to_owned(), claim)]));
     }
 
     #[test]

@@ -28,20 +28,20 @@ impl Claims {
                 let devices = claim.into_iter().flat_map(Prepared::devices);
                 let meant = devices.filter(|(_, device)| request.is_none_or(|request| device.is_for(request)));
                 let mut resources: Vec<Value> = Vec::new();
-                for told in meant.map(|(driver, device)| self.state_of(driver, device)) {
+                for reported in meant.map(|(driver, device)| self.state_of(driver, device)) {
                     // Several devices may share a CDI ID.
-                    if !resources.iter().any(|known| known["resourceID"] == told["resourceID"]) {
-                        resources.push(told);
+                    if !resources.iter().any(|known| known["resourceID"] == reported["resourceID"]) {
+                        resources.push(reported);
                     }
                 }
                 if resources.is_empty() {
                     continue;
                 }
                 let name = request.map_or_else(|| one.name.clone(), |request| format!("{}/{request}", one.name));
-                let told = json!({ "name": format!("claim:{name}"), "resources": resources });
+                let reported = json!({ "name": format!("claim:{name}"), "resources": resources });
                 match container["allocatedResourcesStatus"].as_array_mut() {
-                    Some(others) => others.push(told),
-                    None => container["allocatedResourcesStatus"] = json!([told]),
+                    Some(others) => others.push(reported),
+                    None => container["allocatedResourcesStatus"] = json!([reported]),
                 }
             }
         }
@@ -52,11 +52,11 @@ impl Claims {
             self.drivers.lock().get(driver).into_iter().flatten().map(|driver| driver.endpoint.clone()).collect();
         let (state, message) = self.health.of(&endpoints, &device.pool, &device.name, Instant::now());
         let id = device.cdi.first().cloned().unwrap_or_else(|| format!("{driver}/{}/{}", device.pool, device.name));
-        let mut told = json!({ "resourceID": id, "health": state });
+        let mut reported = json!({ "resourceID": id, "health": state });
         if let Some(message) = message {
-            told["message"] = message.into();
+            reported["message"] = message.into();
         }
-        told
+        reported
     }
 
     /// Claims that a container uses, with all their devices.

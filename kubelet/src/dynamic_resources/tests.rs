@@ -93,7 +93,7 @@ fn of_driver(client: &Client, root: &Path, socket: &Path) -> Claims {
     Claims {
         client: client.clone(),
         node: "n".to_owned(),
-        folder: root.to_owned(),
+        directory: root.to_owned(),
         drivers: Mutex::new([("d".to_owned(), vec![Driver::new(socket, &["v1.DRAPlugin".to_owned()]).unwrap()])].into()),
         prepared: Mutex::new(records::read(root).unwrap()),
         health: Health::default(),
@@ -111,8 +111,8 @@ async fn prepare_fails_while_an_old_claim_with_the_same_name_exists() {
     let claims = of_driver(&testing::client(&[(RESOURCE_CLAIMS, "n", "c", claim)]), root.path(), &root.path().join("socket"));
     claims.prepared.lock().insert("old".to_owned(), Prepared::new("n", "c"));
     let pod = pod(&json!({"containers": [], "resourceClaims": [{"name": "gpu", "resourceClaimName": "c"}]}), &json!({}));
-    let told = "old ResourceClaim with same name c and different UID old still exists (previous pod force-deleted?!)";
-    assert_eq!(claims.prepare(&pod).await.unwrap_err(), told);
+    let expected = "old ResourceClaim with same name c and different UID old still exists (previous pod force-deleted?!)";
+    assert_eq!(claims.prepare(&pod).await.unwrap_err(), expected);
 }
 
 #[tokio::test]

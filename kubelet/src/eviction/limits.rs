@@ -70,7 +70,7 @@ mod tests {
     use super::*;
     use crate::eviction::rank::ContainerUse;
 
-    fn check(folder: u64, container: u64, other: u64, expected: Option<(&str, &str)>) {
+    fn check(directory: u64, container: u64, other: u64, expected: Option<(&str, &str)>) {
         let limits = |amount: &str| json!({"limits": {"ephemeral-storage": amount}});
         let spec = json!({
             "containers": [{"name": "a", "resources": limits("1Mi")}, {"name": "b", "resources": limits("3Mi")}],
@@ -81,9 +81,9 @@ mod tests {
         let own = |name: &str, disk| ContainerUse { name: name.to_owned(), disk, memory: 0 };
         let one = PodUse {
             pod: Arc::new(pod),
-            disk: (folder + container + other, 0),
+            disk: (directory + container + other, 0),
             containers: vec![own("a", container), own("b", other)],
-            empty_dirs: vec![("cache".into(), folder), ("free".into(), 1 << 40)],
+            empty_dirs: vec![("cache".into(), directory), ("free".into(), 1 << 40)],
             ..PodUse::default()
         };
         assert_eq!(exceeded(&one).as_ref().map(|(signal, message)| (*signal, message.as_str())), expected);

@@ -82,8 +82,8 @@ pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUse> {
         container.disk += bytes;
         one.disk = (one.disk.0 + bytes, one.disk.1 + inodes);
     }
-    for (name, folder, in_memory) in empty_dirs(options, &pod) {
-        let (bytes, inodes) = dir_size::of(folder).await;
+    for (name, directory, in_memory) in empty_dirs(options, &pod) {
+        let (bytes, inodes) = dir_size::of(directory).await;
         one.empty_dirs.push((name, bytes));
         if !in_memory {
             one.disk = (one.disk.0 + bytes, one.disk.1 + inodes);

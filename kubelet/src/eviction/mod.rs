@@ -127,8 +127,8 @@ impl Manager<'_> {
     }
 
     /// Evicts a pod unless it is critical. Returns whether it was evicted.
-    fn evict(&self, one: &PodUse, told: (String, BTreeMap<String, String>), grace: Duration, is_disruption: bool) -> bool {
-        let (message, annotations) = told;
+    fn evict(&self, one: &PodUse, error_text: (String, BTreeMap<String, String>), grace: Duration, is_disruption: bool) -> bool {
+        let (message, annotations) = error_text;
         if rank::is_critical(&one.pod) {
             return false;
         }

@@ -73,7 +73,7 @@ impl Policy {
 
     /// How long a threshold may be met before eviction starts. Zero for hard thresholds.
     fn grace_period(&self, (signal, is_soft): Threshold) -> Duration {
-        self.soft.get(&signal).filter(|_| is_soft).map_or(Duration::ZERO, |(_, patience)| *patience)
+        self.soft.get(&signal).filter(|_| is_soft).map_or(Duration::ZERO, |(_, grace)| *grace)
     }
 }
 
@@ -131,13 +131,13 @@ mod tests {
     #[test]
     fn threshold_is_met_when_available_is_below_it() {
         assert!(policy().shortages(&measures(200, 100)).is_empty());
-        let told = |measures: &Measures| -> Vec<_> {
+        let describe = |measures: &Measures| -> Vec<_> {
             policy().shortages(measures).iter().map(|one| (one.signal, one.is_soft, one.least, one.available)).collect()
         };
         let wanted = [(Signal::Memory, false, 100, 99), (Signal::Memory, true, 200, 99), (Signal::NodeFs, false, 100, 99)];
-        assert_eq!(told(&measures(99, 99)), wanted);
+        assert_eq!(describe(&measures(99, 99)), wanted);
         let unmeasured = Measures::from([(Signal::Memory, Measure { available: 0, capacity: 0 })]);
-        assert!(told(&unmeasured).is_empty(), "an unmeasured signal causes no shortage");
+        assert!(describe(&unmeasured).is_empty(), "an unmeasured signal causes no shortage");
     }
 
     #[test]

@@ -166,10 +166,10 @@ mod tests {
     fn eviction_message_names_the_resource_and_offending_containers() {
         let shortage = |signal| Shortage { signal, is_soft: false, least: 100 << 20, available: 52_429_000 };
         let message = |signal, one: &PodUse| eviction_message(&shortage(signal), one).0;
-        let (said, annotations) = eviction_message(&shortage(Signal::Memory), &one("a", 0, "1Mi", 3 << 20));
+        let (error_text, annotations) = eviction_message(&shortage(Signal::Memory), &one("a", 0, "1Mi", 3 << 20));
         let wanted = "The node was low on resource: memory. Threshold quantity: 100Mi, available: 52429000. \
                       Container c was using 3Mi, request is 1Mi, has larger consumption of memory. ";
-        assert_eq!(said, wanted);
+        assert_eq!(error_text, wanted);
         let wanted = [("offending_containers", "c"), ("offending_containers_usage", "3Mi"), ("starved_resource", "memory")];
         assert!(annotations.iter().map(|(name, value)| (name.as_str(), value.as_str())).eq(wanted), "{annotations:?}");
         assert!(!message(Signal::NodeFs, &one("a", 0, "4Mi", 3 << 20)).contains("Container"));

@@ -97,13 +97,13 @@ pub struct ImageAccess {
 }
 
 impl ImageAccess {
-    /// Loads the records from `folder`. If they are corrupt, pods must pull each image again, because private images would
+    /// Loads the records from `directory`. If they are corrupt, pods must pull each image again, because private images would
     /// otherwise become available to all.
     ///
     /// # Errors
     /// The file exists but cannot be read.
-    pub fn open(folder: &Path, verification: Verification) -> io::Result<Self> {
-        let file = folder.join(FILE);
+    pub fn open(directory: &Path, verification: Verification) -> io::Result<Self> {
+        let file = directory.join(FILE);
         let records = match disk::read(&file) {
             Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) => {
                 tracing::error!(
@@ -181,17 +181,17 @@ mod tests {
         Credential::new(secret, &RegistryAuth::login("u", password))
     }
 
-    fn open(folder: &tempfile::TempDir) -> io::Result<ImageAccess> {
-        ImageAccess::open(folder.path(), Verification::default())
+    fn open(directory: &tempfile::TempDir) -> io::Result<ImageAccess> {
+        ImageAccess::open(directory.path(), Verification::default())
     }
 
     #[test]
     fn private_image_requires_matching_credentials() {
-        let folder = tempfile::tempdir().unwrap();
-        let access = open(&folder).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let access = open(&directory).unwrap();
         assert!(access.is_for_all(NAME, "1"), "it was never pulled with credentials");
         access.record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
-        let access = open(&folder).unwrap();
+        let access = open(&directory).unwrap();
         assert!(!access.is_for_all(NAME, "1"));
         for (own, may) in [(credential("a", "renewed"), true), (credential("b", "x"), true), (credential("b", "y"), false)] {
             assert_eq!(access.allow(NAME, "1", std::slice::from_ref(&own)), may, "{own:?}");
@@ -217,16 +217,16 @@ mod tests {
 
     #[test]
     fn image_stays_private_if_the_kubelet_exits_during_its_pull() {
-        let folder = tempfile::tempdir().unwrap();
-        open(&folder).unwrap().record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
-        let access = open(&folder).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        open(&directory).unwrap().record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
+        let access = open(&directory).unwrap();
         assert!(!access.is_for_all(NAME, "1") && access.is_for_all("example.com/other", "2"));
     }
 
     #[test]
     fn record_of_a_pull_in_progress_is_not_pruned() {
-        let folder = tempfile::tempdir().unwrap();
-        let access = open(&folder).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let access = open(&directory).unwrap();
         access.record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
         for (is_there, is_known) in [(false, true), (true, true), (false, false)] {
             access.forget(&access.private(), |_| is_there).unwrap();
@@ -236,13 +236,13 @@ mod tests {
 
     #[test]
     fn corrupt_records_make_every_image_private() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         for damaged in ["", "{\"pulled\":", "\0\0\0"] {
-            fs::write(folder.path().join(FILE), damaged).unwrap();
-            let access = open(&folder).unwrap();
+            fs::write(directory.path().join(FILE), damaged).unwrap();
+            let access = open(&directory).unwrap();
             assert!(!access.is_for_all(NAME, "1"));
             access.record_anonymous_pull(NAME, "1").unwrap();
-            let access = open(&folder).unwrap();
+            let access = open(&directory).unwrap();
             assert!(
                 access.is_for_all(NAME, "1") && !access.is_for_all(NAME, "2"),
                 "the anonymous pull and the loss of the records are both persisted"
@@ -252,12 +252,12 @@ mod tests {
 
     #[test]
     fn verification_policy_decides_whether_a_pull_record_is_required() {
-        let folder = tempfile::tempdir().unwrap();
-        let access = ImageAccess::open(folder.path(), Verification::All).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let access = ImageAccess::open(directory.path(), Verification::All).unwrap();
         assert!(!access.is_for_all(NAME, "1"), "an image without a pull record must be verified");
         access.record_anonymous_pull(NAME, "1").unwrap();
         assert!(access.is_for_all(NAME, "1") && !access.is_for_all("example.com/other", "1"));
-        let access = ImageAccess::open(folder.path(), Verification::Never).unwrap();
+        let access = ImageAccess::open(directory.path(), Verification::Never).unwrap();
         access.record_authenticated_pull(NAME, "2", credential("a", "x")).unwrap();
         assert!(access.is_for_all(NAME, "2"));
     }

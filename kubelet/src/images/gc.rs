@@ -216,8 +216,8 @@ mod tests {
         assert_eq!(excess(policy, 1000, 150), Some(50));
         assert_eq!(excess(Policy { high: 100, ..policy }, 1000, 0), None);
         assert_eq!(excess(policy, 0, 0), None);
-        let told = failure_message(100 << 30, 5 << 30, 7);
-        assert!(told.contains("(95% of 100.0 GiB used)") && told.contains("(freed 7 bytes)"), "{told}");
+        let message = failure_message(100 << 30, 5 << 30, 7);
+        assert!(message.contains("(95% of 100.0 GiB used)") && message.contains("(freed 7 bytes)"), "{message}");
         assert!(failure_message(1500 << 10, 0, 0).contains("(100% of 1.5 MiB used)"));
     }
 

@@ -111,19 +111,19 @@ mod tests {
     };
 
     struct Node {
-        folder: tempfile::TempDir,
+        directory: tempfile::TempDir,
         store: Arc<ImageStore>,
     }
 
     impl Node {
         fn new() -> Self {
-            let folder = tempfile::tempdir().unwrap();
-            Self { store: Arc::new(ImageStore::open(&folder.path().join("images")).unwrap()), folder }
+            let directory = tempfile::tempdir().unwrap();
+            Self { store: Arc::new(ImageStore::open(&directory.path().join("images")).unwrap()), directory }
         }
 
         /// Creates a layer that contains `file`. Returns its digest and the path of its tar file.
         fn layer(&self, file: &str) -> (String, PathBuf) {
-            let (bytes, packed) = (archive(&[(file, b"contents")]), self.folder.path().join(file));
+            let (bytes, packed) = (archive(&[(file, b"contents")]), self.directory.path().join(file));
             fs::write(&packed, &bytes).unwrap();
             (digest(&bytes), packed)
         }
@@ -136,8 +136,8 @@ mod tests {
 
         /// The number of entries in the layer and staging directories.
         fn left(&self) -> usize {
-            let folders = [self.folder.path().join("images/layers"), self.store.staging().folder().to_owned()];
-            folders.iter().map(|folder| fs::read_dir(folder).unwrap().count()).sum()
+            let directories = [self.directory.path().join("images/layers"), self.store.staging().folder().to_owned()];
+            directories.iter().map(|directory| fs::read_dir(directory).unwrap().count()).sum()
         }
     }
 

@@ -321,24 +321,24 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn files_and_directories_are_unpacked() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let entries = [("./etc/", None), ("etc/passwd", Some("root")), ("usr/bin/tool", Some("")), ("usr/bin/other", Some(""))];
-        let unpacked = unpack(&layer(&entries)[..], folder.path()).unwrap();
+        let unpacked = unpack(&layer(&entries)[..], directory.path()).unwrap();
         assert_eq!(unpacked, Unpacked { size: 4, implied: vec!["usr".into(), "usr/bin".into()], links: Vec::new() });
-        let place = folder.path().join("etc");
+        let place = directory.path().join("etc");
         unpacked.write(&Unpacked::file(&place)).unwrap();
         assert_eq!(Unpacked::of(&place), Some(unpacked));
-        assert_eq!(fs::read_to_string(folder.path().join("etc/passwd")).unwrap(), "root");
+        assert_eq!(fs::read_to_string(directory.path().join("etc/passwd")).unwrap(), "root");
     }
 
     #[test]
     #[ignore = "needs root"]
     fn whiteouts_are_converted_to_overlayfs_format() {
         use std::os::unix::fs::FileTypeExt;
-        let folder = tempfile::tempdir().unwrap();
-        unpack(&layer(&[("a/.wh.gone", Some("")), ("b/.wh..wh..opq", Some(""))])[..], folder.path()).unwrap();
-        assert!(folder.path().join("a/gone").symlink_metadata().unwrap().file_type().is_char_device());
-        let opaque = xattr::get(folder.path().join("b"), "trusted.overlay.opaque");
+        let directory = tempfile::tempdir().unwrap();
+        unpack(&layer(&[("a/.wh.gone", Some("")), ("b/.wh..wh..opq", Some(""))])[..], directory.path()).unwrap();
+        assert!(directory.path().join("a/gone").symlink_metadata().unwrap().file_type().is_char_device());
+        let opaque = xattr::get(directory.path().join("b"), "trusted.overlay.opaque");
         // Not every file system keeps trusted attributes.
         assert_eq!(opaque.unwrap_or(Some(b"y".to_vec())), Some(b"y".to_vec()));
     }
@@ -346,9 +346,9 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn hard_links_resolve_within_the_layer() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = folder.path().join("layer");
-        fs::write(folder.path().join("x"), "outside").unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("layer");
+        fs::write(directory.path().join("x"), "outside").unwrap();
         let linked = |to: &str| {
             let mut archive = tar::Builder::new(layer(&[("usr/a", Some("a")), ("usr/b", Some("old"))]));
             // Strip the two end-of-archive blocks.
@@ -381,15 +381,15 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn entry_header_size_is_limited() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut long = tar::Header::new_gnu();
         long.set_entry_type(tar::EntryType::GNULongName);
         long.set_size(1 << 40);
         long.set_cksum();
-        let error = unpack(long.as_bytes().chain(io::repeat(b'a')), folder.path()).unwrap_err().to_string();
+        let error = unpack(long.as_bytes().chain(io::repeat(b'a')), directory.path()).unwrap_err().to_string();
         assert!(error.contains("exceed"), "{error}");
         let big = "x".repeat(3 << 20);
-        let unpacked = unpack(&layer(&[("big", Some(&big)), ("small", Some(""))])[..], folder.path()).unwrap();
+        let unpacked = unpack(&layer(&[("big", Some(&big)), ("small", Some(""))])[..], directory.path()).unwrap();
         assert_eq!(unpacked.size, 3 << 20, "the limit does not apply to file contents");
     }
 

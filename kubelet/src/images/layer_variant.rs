@@ -67,7 +67,7 @@ struct Found {
     /// The path relative to the image root, with symlinks resolved.
     path: PathBuf,
     /// The directory on the node, or `None` if no layer contains it.
-    folder: Option<PathBuf>,
+    directory: Option<PathBuf>,
 }
 
 /// The file that overlayfs would show at `path`. The parent components of `path` must not be symbolic links.
@@ -96,8 +96,8 @@ fn lookup(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
 /// Resolves a path in a stack of layers, lowest first.
 fn find(below: &[PathBuf], path: &Path) -> io::Result<Found> {
     let path = tree::resolve_with(path, |prefix| fs::read_link(lookup(below, prefix)?.0).ok())?;
-    let folder = lookup(below, &path).filter(|(_, metadata)| metadata.is_dir()).map(|(folder, _)| folder);
-    Ok(Found { path, folder })
+    let directory = lookup(below, &path).filter(|(_, metadata)| metadata.is_dir()).map(|(directory, _)| directory);
+    Ok(Found { path, directory })
 }
 
 /// The differences between a layer and its variant. Empty for almost all layers.
@@ -114,25 +114,25 @@ struct Changes {
 /// Computes the changes needed to stack a layer with the `implied` directories on `below` (lowest first).
 fn changes(below: &[PathBuf], implied: &[PathBuf]) -> io::Result<Changes> {
     let mut changes = Changes::default();
-    let mut folders = BTreeSet::new();
+    let mut directories = BTreeSet::new();
     let is_implied: BTreeSet<&Path> = implied.iter().map(PathBuf::as_path).collect();
     let replaces_link =
         |parent: &Path| !is_implied.contains(parent) && lookup(below, parent).is_some_and(|(_, metadata)| metadata.is_symlink());
     // A directory with an entry of its own replaces a lower layer's symbolic link.
-    for folder in implied.iter().filter(|folder| !folder.ancestors().any(replaces_link)) {
-        let found = find(below, folder)?;
-        folders.extend(found.path.ancestors().map(Path::to_owned));
-        if found.path != *folder {
-            changes.moved.push((folder.clone(), found.path));
+    for directory in implied.iter().filter(|directory| !directory.ancestors().any(replaces_link)) {
+        let found = find(below, directory)?;
+        directories.extend(found.path.ancestors().map(Path::to_owned));
+        if found.path != *directory {
+            changes.moved.push((directory.clone(), found.path));
         }
     }
     changes.moved.sort_by_key(|(from, _)| std::cmp::Reverse(from.components().count()));
-    for folder in folders.into_iter().filter(|folder| !folder.as_os_str().is_empty()) {
-        let Some(there) = find(below, &folder)?.folder else { continue };
+    for directory in directories.into_iter().filter(|directory| !directory.as_os_str().is_empty()) {
+        let Some(there) = find(below, &directory)?.directory else { continue };
         let metadata = fs::metadata(there)?;
         let like = (metadata.uid(), metadata.gid(), metadata.mode() & 0o7777);
         if like != (0, 0, 0o755) {
-            changes.inherited.push((folder, like));
+            changes.inherited.push((directory, like));
         }
     }
     Ok(changes)
@@ -156,17 +156,17 @@ impl Changes {
             fs::hard_link(source, inside(target, path)?).map_err(at(path))?;
         }
         // Revalidate on every use, because the moves can relocate symlinks.
-        let own = |folder: &Path| inside(target, folder).ok().filter(|folder| folder.is_dir());
+        let own = |directory: &Path| inside(target, directory).ok().filter(|directory| directory.is_dir());
         for (from, to) in &self.moved {
             let Some(from) = own(from) else { continue };
             let to = inside(target, to)?;
             fs::create_dir_all(&to)?;
             merge(&from, &to)?;
         }
-        for (folder, (owner, group, mode)) in &self.inherited {
-            let Some(folder) = own(folder) else { continue };
-            chown(&folder, Some(*owner), Some(*group))?;
-            fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(*mode))?;
+        for (directory, (owner, group, mode)) in &self.inherited {
+            let Some(directory) = own(directory) else { continue };
+            chown(&directory, Some(*owner), Some(*group))?;
+            fs::set_permissions(&directory, std::os::unix::fs::PermissionsExt::from_mode(*mode))?;
         }
         Ok(())
     }
@@ -195,8 +195,8 @@ mod tests {
 
     #[test]
     fn files_are_moved_to_the_targets_of_lower_layer_symlinks() {
-        let folder = tempfile::tempdir().unwrap();
-        let [base, layer, fitted] = ["base", "layer", "fitted"].map(|name| folder.path().join(name));
+        let directory = tempfile::tempdir().unwrap();
+        let [base, layer, fitted] = ["base", "layer", "fitted"].map(|name| directory.path().join(name));
         fs::create_dir_all(base.join("usr/bin")).unwrap();
         symlink("usr/bin", base.join("bin")).unwrap();
         symlink("/bin", base.join("sbin")).unwrap();
@@ -215,8 +215,8 @@ mod tests {
 
     #[test]
     fn implied_directories_inherit_the_lower_layer_mode() {
-        let folder = tempfile::tempdir().unwrap();
-        let [base, layer, fitted] = ["base", "layer", "fitted"].map(|name| folder.path().join(name));
+        let directory = tempfile::tempdir().unwrap();
+        let [base, layer, fitted] = ["base", "layer", "fitted"].map(|name| directory.path().join(name));
         for at in [&base, &layer] {
             fs::create_dir_all(at.join("tmp")).unwrap();
         }
@@ -228,8 +228,8 @@ mod tests {
 
     #[test]
     fn symlinks_resolve_within_the_image_root() {
-        let folder = tempfile::tempdir().unwrap();
-        let base = folder.path().join("base");
+        let directory = tempfile::tempdir().unwrap();
+        let base = directory.path().join("base");
         fs::create_dir(&base).unwrap();
         symlink("../../../etc", base.join("out")).unwrap();
         symlink("circle", base.join("circle")).unwrap();
@@ -242,8 +242,8 @@ mod tests {
     #[test]
     fn layer_symlinks_cannot_create_files_on_the_host() {
         for link in ["usr", "usr/bin", "usr/bin/deep"] {
-            let folder = tempfile::tempdir().unwrap();
-            let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| folder.path().join(name));
+            let directory = tempfile::tempdir().unwrap();
+            let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| directory.path().join(name));
             for at in [&base, &node, &layer.join("bin/deep")] {
                 fs::create_dir_all(at).unwrap();
             }
@@ -258,8 +258,8 @@ mod tests {
 
     #[test]
     fn layer_symlinks_cannot_move_modify_or_read_host_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| folder.path().join(name));
+        let directory = tempfile::tempdir().unwrap();
+        let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| directory.path().join(name));
         for at in [base.join("out/open"), layer.clone(), node.join("open"), node.join("data")] {
             fs::create_dir_all(at).unwrap();
         }

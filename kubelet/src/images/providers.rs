@@ -58,20 +58,20 @@ type CacheEntry = (Instant, BTreeMap<String, Login>);
 /// The configured credential providers and their response cache.
 #[derive(Default)]
 pub struct Providers {
-    folder: PathBuf,
+    directory: PathBuf,
     all: Vec<Provider>,
     /// Cached responses, keyed by provider name, image scope and ServiceAccount key.
     known: Mutex<HashMap<[String; 3], CacheEntry>>,
 }
 
 impl Providers {
-    /// Parses a `CredentialProviderConfig`. The provider executables are in `folder`.
+    /// Parses a `CredentialProviderConfig`. The provider executables are in `directory`.
     ///
     /// # Errors
     /// The configuration is invalid. All validation errors are reported together.
-    pub fn parse(text: &str, folder: &Path) -> Result<Self, Error> {
+    pub fn parse(text: &str, directory: &Path) -> Result<Self, Error> {
         let all = configuration::read(text)?;
-        Ok(Self { folder: folder.to_owned(), all, known: Mutex::default() })
+        Ok(Self { directory: directory.to_owned(), all, known: Mutex::default() })
     }
 
     fn fitting(&self, repository: &str) -> impl Iterator<Item = &Provider> {
@@ -82,10 +82,10 @@ impl Providers {
     /// whether the pulling pod has a ServiceAccount.
     pub async fn credentials(&self, repository: &str, has_account: bool) -> Vec<RegistryAuth> {
         let mut found = Vec::new();
-        let is_asked = |provider: &&Provider| {
+        let applies = |provider: &&Provider| {
             provider.token_attributes.as_ref().is_none_or(|attributes| !has_account && !attributes.require_service_account)
         };
-        for provider in self.fitting(repository).filter(is_asked) {
+        for provider in self.fitting(repository).filter(applies) {
             found.extend(self.of(provider, repository, None).await);
         }
         found
@@ -98,9 +98,9 @@ impl Providers {
             self.fitting(repository).filter_map(|provider| Some((provider, provider.token_attributes.as_ref()?)))
         {
             match AccountInfo::of(owner, attributes).await {
-                Ok(Some(told)) => {
-                    let logins = self.of(provider, repository, Some(&told)).await;
-                    found.extend(logins.into_iter().map(|auth| (auth, told.uid.clone())));
+                Ok(Some(account)) => {
+                    let logins = self.of(provider, repository, Some(&account)).await;
+                    found.extend(logins.into_iter().map(|auth| (auth, account.uid.clone())));
                 }
                 Ok(None) => {}
                 Err(error) => {
@@ -111,10 +111,10 @@ impl Providers {
         found
     }
 
-    async fn of(&self, provider: &Provider, repository: &str, told: Option<&AccountInfo>) -> Vec<RegistryAuth> {
-        let logins = match self.cached(&provider.name, repository, told) {
+    async fn of(&self, provider: &Provider, repository: &str, account: Option<&AccountInfo>) -> Vec<RegistryAuth> {
+        let logins = match self.cached(&provider.name, repository, account) {
             Some(logins) => logins,
-            None => self.fetch(provider, repository, told).await.unwrap_or_else(|error| {
+            None => self.fetch(provider, repository, account).await.unwrap_or_else(|error| {
                 tracing::warn!(provider = provider.name, image = repository, error, "a credential provider failed");
                 BTreeMap::new()
             }),
@@ -123,22 +123,22 @@ impl Providers {
         fitting.map(|(_, Login { username, password })| RegistryAuth::login(username, password)).collect()
     }
 
-    fn cached(&self, provider: &str, repository: &str, told: Option<&AccountInfo>) -> Option<BTreeMap<String, Login>> {
+    fn cached(&self, provider: &str, repository: &str, account: Option<&AccountInfo>) -> Option<BTreeMap<String, Login>> {
         let mut known = self.known.lock();
         let now = Instant::now();
         known.retain(|_, (until, _)| *until > now);
         let images = [repository, registry(repository), ""];
-        images.iter().find_map(|images| known.get(&key(provider, images, told))).map(|(_, logins)| logins.clone())
+        images.iter().find_map(|images| known.get(&key(provider, images, account))).map(|(_, logins)| logins.clone())
     }
 
     async fn fetch(
         &self,
         provider: &Provider,
         repository: &str,
-        told: Option<&AccountInfo>,
+        account: Option<&AccountInfo>,
     ) -> Result<BTreeMap<String, Login>, String> {
         let began = Instant::now();
-        let output = tokio::time::timeout(DEADLINE, self.run(provider, repository, told)).await;
+        let output = tokio::time::timeout(DEADLINE, self.run(provider, repository, account)).await;
         let output = output.unwrap_or_else(|_| Err("the provider did not respond within a minute".to_owned()));
         metrics::credential_provider_call(&provider.name, output.is_err(), began.elapsed());
         // The output may contain a password, so keep it out of the error.
@@ -148,7 +148,7 @@ impl Providers {
             return Err(format!("the response has apiVersion {}, expected {}", answer.api_version, provider.api_version));
         }
         let is_for_all = provider.token_attributes.as_ref().is_some_and(|attributes| attributes.cache_type != CacheType::Token);
-        if is_for_all && told.is_some_and(|told| answer.auth.values().any(|login| login.password == told.token)) {
+        if is_for_all && account.is_some_and(|account| answer.auth.values().any(|login| login.password == account.token)) {
             return Err("the response uses the ServiceAccount token as the password, so cacheType must be Token".to_owned());
         }
         let images = match answer.cache_key_type.as_str() {
@@ -159,27 +159,26 @@ impl Providers {
         };
         let lasts = answer.cache_duration.as_deref().unwrap_or(&provider.default_cache_duration);
         if let Some(lasts) = parse_duration(lasts).filter(|lasts| !lasts.is_zero()) {
-            self.known.lock().insert(key(&provider.name, images, told), (Instant::now() + lasts, answer.auth.clone()));
+            self.known.lock().insert(key(&provider.name, images, account), (Instant::now() + lasts, answer.auth.clone()));
         }
         Ok(answer.auth)
     }
 
-    async fn run(&self, provider: &Provider, repository: &str, told: Option<&AccountInfo>) -> Result<Vec<u8>, String> {
-        let mut question =
-            json!({ "kind": "CredentialProviderRequest", "apiVersion": provider.api_version, "image": repository });
-        if let Some(told) = told {
-            question["serviceAccountToken"] = json!(told.token);
-            if !told.annotations.is_empty() {
-                question["serviceAccountAnnotations"] = json!(told.annotations);
+    async fn run(&self, provider: &Provider, repository: &str, account: Option<&AccountInfo>) -> Result<Vec<u8>, String> {
+        let mut request = json!({ "kind": "CredentialProviderRequest", "apiVersion": provider.api_version, "image": repository });
+        if let Some(account) = account {
+            request["serviceAccountToken"] = json!(account.token);
+            if !account.annotations.is_empty() {
+                request["serviceAccountAnnotations"] = json!(account.annotations);
             }
         }
-        let mut command = Command::new(self.folder.join(&provider.name));
+        let mut command = Command::new(self.directory.join(&provider.name));
         command.args(&provider.args).envs(provider.env.iter().map(|variable| (&variable.name, &variable.value)));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().map_err(|error| format!("cannot start the provider: {error}"))?;
         if let Some(mut input) = child.stdin.take() {
             // A provider that does not read stdin may still respond.
-            let _ = input.write_all(question.to_string().as_bytes()).await;
+            let _ = input.write_all(request.to_string().as_bytes()).await;
         }
         let output = child.wait_with_output().await.map_err(|error| error.to_string())?;
         if !output.status.success() {
@@ -189,8 +188,8 @@ impl Providers {
     }
 }
 
-fn key(provider: &str, images: &str, told: Option<&AccountInfo>) -> [String; 3] {
-    [provider.to_owned(), images.to_owned(), told.map(|told| told.key.clone()).unwrap_or_default()]
+fn key(provider: &str, images: &str, account: Option<&AccountInfo>) -> [String; 3] {
+    [provider.to_owned(), images.to_owned(), account.map(|account| account.key.clone()).unwrap_or_default()]
 }
 
 fn registry(repository: &str) -> &str {
@@ -218,8 +217,8 @@ providers:
 
     /// Creates a provider script that logs its requests.
     fn program() -> tempfile::TempDir {
-        let folder = tempfile::tempdir().unwrap();
-        let program = folder.path().join("cloud");
+        let directory = tempfile::tempdir().unwrap();
+        let program = directory.path().join("cloud");
         let script = r#"#!/bin/sh
 read -r question
 echo "$question" >> "$0.asked"
@@ -228,12 +227,12 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
 "#;
         fs::write(&program, script).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-        folder
+        directory
     }
 
-    fn asked(folder: &tempfile::TempDir) -> Vec<serde_json::Value> {
-        let asked = fs::read_to_string(folder.path().join("cloud.asked")).unwrap_or_default();
-        asked.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    fn asked(directory: &tempfile::TempDir) -> Vec<serde_json::Value> {
+        let requests = fs::read_to_string(directory.path().join("cloud.asked")).unwrap_or_default();
+        requests.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
     /// A mock ServiceAccount: its UID and annotations.
@@ -253,12 +252,12 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
 
     #[tokio::test]
     async fn provider_with_token_attributes_receives_the_service_account() {
-        let folder = program();
+        let directory = program();
         let attributes = "
   tokenAttributes: {serviceAccountTokenAudience: registry, cacheType: ServiceAccount, requireServiceAccount: true,
     requiredServiceAccountAnnotationKeys: [example.com/role]}
 ";
-        let providers = Providers::parse(&format!("{CONFIGURATION}{attributes}"), folder.path()).unwrap();
+        let providers = Providers::parse(&format!("{CONFIGURATION}{attributes}"), directory.path()).unwrap();
         let image = "r.example.com/a";
         assert!(
             providers.credentials(image, true).await.is_empty(),
@@ -273,34 +272,34 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
             let found = providers.credentials_of(image, &Builder(uid, annotated)).await;
             assert_eq!((found.len(), found[0].1.as_str()), (1, uid));
         }
-        let asked = asked(&folder);
-        assert_eq!(asked.len(), 2, "the provider runs once per ServiceAccount");
-        assert_eq!(asked[0]["serviceAccountToken"], "token of 1 for registry");
-        assert_eq!(asked[0]["serviceAccountAnnotations"], json!({"example.com/role": "reader"}));
+        let requests = asked(&directory);
+        assert_eq!(requests.len(), 2, "the provider runs once per ServiceAccount");
+        assert_eq!(requests[0]["serviceAccountToken"], "token of 1 for registry");
+        assert_eq!(requests[0]["serviceAccountAnnotations"], json!({"example.com/role": "reader"}));
     }
 
     #[tokio::test]
     async fn provider_response_is_cached_per_registry() {
-        let folder = program();
-        let providers = Providers::parse(CONFIGURATION, folder.path()).unwrap();
+        let directory = program();
+        let providers = Providers::parse(CONFIGURATION, directory.path()).unwrap();
         for image in ["r.example.com/a", "r.example.com/b"] {
             let found = providers.credentials(image, true).await;
             let found: Vec<_> = found.iter().map(|auth| (auth.username.as_str(), auth.password.as_str())).collect();
             assert_eq!(found, [("node", "get")], "{image}");
         }
         assert!(providers.credentials("docker.io/library/nginx", true).await.is_empty());
-        let questions = asked(&folder);
-        assert_eq!(questions.len(), 1, "the response is cached for the whole registry");
-        assert_eq!(questions[0]["image"], "r.example.com/a");
+        let requests = asked(&directory);
+        assert_eq!(requests.len(), 1, "the response is cached for the whole registry");
+        assert_eq!(requests[0]["image"], "r.example.com/a");
     }
 
     #[test]
     fn validation_errors_are_reported_together() {
         let text = CONFIGURATION.replace("cloud", "../cloud").replace("0s", "soon");
-        let told = Providers::parse(&text, Path::new("/")).err().unwrap().to_string();
+        let message = Providers::parse(&text, Path::new("/")).err().unwrap().to_string();
         assert!(
-            told.contains("providers.name \"../cloud\"") && told.contains("providers.defaultCacheDuration \"soon\""),
-            "{told}"
+            message.contains("providers.name \"../cloud\"") && message.contains("providers.defaultCacheDuration \"soon\""),
+            "{message}"
         );
         assert!(Providers::parse("kind: Pod", Path::new("/")).is_err());
     }

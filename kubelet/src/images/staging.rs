@@ -39,7 +39,7 @@ pub fn try_lock(file: &File) -> io::Result<bool> {
 
 /// The staging directory of this process.
 pub struct StagingDir {
-    folder: PathBuf,
+    directory: PathBuf,
     _lock: File,
 }
 
@@ -49,18 +49,18 @@ impl StagingDir {
         fs::create_dir_all(all).map_err(at(all))?;
         // Lock the parent directory, so that a sweep cannot delete the new directory as abandoned before it is locked.
         let _all = lock(all)?;
-        let folder = all.join(uuid::Uuid::new_v4().to_string());
-        fs::create_dir(&folder).map_err(at(&folder))?;
-        Ok(Self { _lock: lock(&folder)?, folder })
+        let directory = all.join(uuid::Uuid::new_v4().to_string());
+        fs::create_dir(&directory).map_err(at(&directory))?;
+        Ok(Self { _lock: lock(&directory)?, directory })
     }
 
     pub fn folder(&self) -> &Path {
-        &self.folder
+        &self.directory
     }
 
     /// Returns a new unique path in the staging directory.
     pub fn new_path(&self) -> StagedPath {
-        StagedPath(self.folder.join(uuid::Uuid::new_v4().to_string()))
+        StagedPath(self.directory.join(uuid::Uuid::new_v4().to_string()))
     }
 
     /// Moves a file or directory into the staging directory. It is deleted when the result is dropped.
@@ -74,7 +74,7 @@ impl StagingDir {
 impl Drop for StagingDir {
     fn drop(&mut self) {
         // Leftovers are removed at the next startup.
-        let _ = remove(&self.folder);
+        let _ = remove(&self.directory);
     }
 }
 

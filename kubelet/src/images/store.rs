@@ -151,14 +151,14 @@ impl ImageStore {
 
     /// Reloads the records if the directory has changed, for example because another process wrote to it.
     fn refresh(&self, known: &mut Known) -> io::Result<()> {
-        let folder = self.root.join("images");
-        let changed = fs::metadata(&folder).map_err(at(&folder))?.modified()?;
+        let directory = self.root.join("images");
+        let changed = fs::metadata(&directory).map_err(at(&directory))?.modified()?;
         if known.as_of == Some(changed) {
             return Ok(());
         }
         known.images.clear();
-        for entry in fs::read_dir(&folder).map_err(at(&folder))? {
-            let file = entry.map_err(at(&folder))?.path();
+        for entry in fs::read_dir(&directory).map_err(at(&directory))? {
+            let file = entry.map_err(at(&directory))?.path();
             let Some(record) = disk::read::<ImageRecord>(&file).map_err(at(&file))? else { continue };
             known.images.insert(record.id.clone(), Arc::new(record));
         }
@@ -353,10 +353,10 @@ mod tests {
 
     #[test]
     fn images_are_found_by_any_name_and_after_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = ImageStore::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(directory.path()).unwrap();
         store.insert(record("sha256:a", "docker.io/library/nginx:1.21", &["sha256:l1"])).unwrap();
-        let store = ImageStore::open(folder.path()).unwrap();
+        let store = ImageStore::open(directory.path()).unwrap();
         for name in ["nginx:1.21", "docker.io/library/nginx:1.21", "sha256:a"] {
             assert!(store.find(name).is_some(), "{name}");
         }
@@ -365,8 +365,8 @@ mod tests {
 
     #[test]
     fn tag_moves_to_the_new_image_and_shared_layers_survive_removal() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = ImageStore::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(directory.path()).unwrap();
         for layer in ["sha256:l1", "sha256:l2", "sha256:l3"] {
             fs::create_dir_all(store.layer(layer)).unwrap();
         }
@@ -381,8 +381,8 @@ mod tests {
 
     #[test]
     fn failed_unpack_leaves_no_staged_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Arc::new(ImageStore::open(folder.path()).unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let store = Arc::new(ImageStore::open(directory.path()).unwrap());
         let packed = store.staging().new_path();
         fs::write(&*packed, b"\x1f\x8b is how gzip begins").unwrap();
         assert!(Ingest::new(&store, vec!["sha256:a".to_owned()]).unpack("sha256:a", &packed).is_err());

@@ -93,10 +93,10 @@ fn prune(log: &Path, files_max: usize) -> io::Result<()> {
 
 /// Lists a log's rotated files.
 fn rotated_files(log: &Path) -> io::Result<Vec<PathBuf>> {
-    let (Some(folder), Some(name)) = (log.parent(), log.file_name()) else { return Ok(Vec::new()) };
+    let (Some(directory), Some(name)) = (log.parent(), log.file_name()) else { return Ok(Vec::new()) };
     let prefix = format!("{}.", name.to_string_lossy());
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(&prefix) {
             found.push(entry.path());
@@ -135,12 +135,12 @@ pub fn remove(log: &Path) -> io::Result<()> {
 
 /// Removes the logs of attempts older than `attempt - 1` and returns their paths. They would otherwise leak if the runtime has
 /// lost those containers. Blocks.
-pub fn remove_outlived(folder: &Path, attempt: u32) -> io::Result<BTreeSet<PathBuf>> {
+pub fn remove_outlived(directory: &Path, attempt: u32) -> io::Result<BTreeSet<PathBuf>> {
     let mut outlived = BTreeSet::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
         let number = name.to_str().and_then(|name| name.split_once(".log")?.0.parse::<u32>().ok());
-        outlived.extend(number.filter(|number| *number + 1 < attempt).map(|number| folder.join(format!("{number}.log"))));
+        outlived.extend(number.filter(|number| *number + 1 < attempt).map(|number| directory.join(format!("{number}.log"))));
     }
     outlived.iter().try_for_each(|log| remove(log))?;
     Ok(outlived)
@@ -155,8 +155,8 @@ mod tests {
 
     use super::*;
 
-    fn names(folder: &Path) -> Vec<String> {
-        let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned());
+    fn names(directory: &Path) -> Vec<String> {
+        let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned());
         let mut names: Vec<_> = entries.collect();
         names.sort();
         names
@@ -164,32 +164,32 @@ mod tests {
 
     #[test]
     fn prune_compresses_rotated_logs_and_removes_the_oldest() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = folder.path().join("0.log");
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("0.log");
         for name in ["0.log", "0.log.1", "0.log.2", "0.log.3", "0.log.4.tmp", "10.log"] {
-            fs::write(folder.path().join(name), name).unwrap();
+            fs::write(directory.path().join(name), name).unwrap();
         }
-        fs::set_permissions(folder.path().join("0.log.3"), fs::Permissions::from_mode(0o600)).unwrap();
+        fs::set_permissions(directory.path().join("0.log.3"), fs::Permissions::from_mode(0o600)).unwrap();
         prune(&log, 4).unwrap();
-        assert_eq!(fs::metadata(folder.path().join("0.log.3.gz")).unwrap().mode() & 0o777, 0o600);
-        assert_eq!(names(folder.path()), ["0.log", "0.log.2.gz", "0.log.3.gz", "10.log"]);
+        assert_eq!(fs::metadata(directory.path().join("0.log.3.gz")).unwrap().mode() & 0o777, 0o600);
+        assert_eq!(names(directory.path()), ["0.log", "0.log.2.gz", "0.log.3.gz", "10.log"]);
         let mut text = String::new();
-        GzDecoder::new(File::open(folder.path().join("0.log.3.gz")).unwrap()).read_to_string(&mut text).unwrap();
+        GzDecoder::new(File::open(directory.path().join("0.log.3.gz")).unwrap()).read_to_string(&mut text).unwrap();
         assert_eq!(text, "0.log.3");
         remove(&log).unwrap();
-        assert_eq!(names(folder.path()), ["10.log"]);
-        remove(&folder.path().join("none/0.log")).unwrap();
+        assert_eq!(names(directory.path()), ["10.log"]);
+        remove(&directory.path().join("none/0.log")).unwrap();
     }
 
     #[test]
     fn only_logs_of_the_current_and_previous_attempt_are_kept() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         for name in ["0.log", "1.log.20260101-000000.gz", "1.log", "2.log", "3.log", "other"] {
-            fs::write(folder.path().join(name), name).unwrap();
+            fs::write(directory.path().join(name), name).unwrap();
         }
-        let gone = remove_outlived(folder.path(), 3).unwrap();
-        assert_eq!(gone, ["0.log", "1.log"].map(|name| folder.path().join(name)).into());
-        assert_eq!(names(folder.path()), ["2.log", "3.log", "other"]);
-        assert!(remove_outlived(folder.path(), 0).unwrap().is_empty());
+        let gone = remove_outlived(directory.path(), 3).unwrap();
+        assert_eq!(gone, ["0.log", "1.log"].map(|name| directory.path().join(name)).into());
+        assert_eq!(names(directory.path()), ["2.log", "3.log", "other"]);
+        assert!(remove_outlived(directory.path(), 0).unwrap().is_empty());
     }
 }

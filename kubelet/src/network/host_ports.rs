@@ -148,9 +148,9 @@ pub fn is_current([family, name]: [&str; 2], ruleset: &str) -> Result<bool> {
 /// Whether a chain, given by family, table and name, has a rule that contains `text`. Blocks.
 fn has_rule(chain: [&str; 3], text: &str) -> Result<bool> {
     let output = Command::new("nft").args(["list", "chain"]).args(chain).output().context("start nft")?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    if !output.status.success() && !said.contains("No such file or directory") {
-        bail!("nft: {}", said.trim());
+    let error_text = String::from_utf8_lossy(&output.stderr);
+    if !output.status.success() && !error_text.contains("No such file or directory") {
+        bail!("nft: {}", error_text.trim());
     }
     Ok(String::from_utf8_lossy(&output.stdout).contains(text))
 }
@@ -229,8 +229,8 @@ mod tests {
         let mut child = started.unwrap();
         child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
         let output = child.wait_with_output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{said}\n{text}");
+        let error_text = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{error_text}\n{text}");
     }
 
     #[test]
@@ -279,8 +279,8 @@ print(heard.recvfrom(9)[1][0], listener.accept()[1][0])"#;
             let link = run("ip -oneline link show veth0123");
             let hardware = link.split("link/ether ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
             let spoken = Command::new("python3").args(["-c", SPEAK, &pod.to_string(), hardware]).output()?;
-            let said = String::from_utf8_lossy(&spoken.stdout).trim().to_owned();
-            assert_eq!(said, "127.0.0.1 169.254.1.1", "{}", String::from_utf8_lossy(&spoken.stderr));
+            let printed = String::from_utf8_lossy(&spoken.stdout).trim().to_owned();
+            assert_eq!(printed, "127.0.0.1 169.254.1.1", "{}", String::from_utf8_lossy(&spoken.stderr));
             Ok(())
         });
     }

@@ -215,9 +215,9 @@ pub(super) mod tests {
     fn pod_inherits_the_node_mtu() {
         at_a_node(|pod| {
             let inside = run(&format!("nsenter --net=/proc/{pod}/ns/net ip link show eth0"));
-            let heard = run("cat /proc/sys/net/ipv6/conf/veth0123/accept_ra 2> /dev/null || echo 0");
+            let output = run("cat /proc/sys/net/ipv6/conf/veth0123/accept_ra 2> /dev/null || echo 0");
             assert!(inside.contains("mtu 1400") && run("ip link show veth0123").contains("mtu 1400"), "{inside}");
-            assert_eq!(heard.trim(), "0", "the pod is no router of the node");
+            assert_eq!(output.trim(), "0", "the pod is no router of the node");
             Ok(())
         });
     }

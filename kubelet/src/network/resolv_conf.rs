@@ -54,16 +54,16 @@ impl ResolvConf {
     #[must_use]
     pub fn omissions(&self) -> Vec<String> {
         let (searches, servers) = self.fitting();
-        let mut told = Vec::new();
+        let mut warnings = Vec::new();
         if once(&self.servers).count() > servers.len() {
             let what = "Nameserver limits were exceeded, some nameservers have been omitted, the applied nameserver line is";
-            told.push(format!("{what}: {}", servers.join(" ")));
+            warnings.push(format!("{what}: {}", servers.join(" ")));
         }
         if once(&self.searches).count() > searches.len() {
             let what = "Search Line limits were exceeded, some search paths have been omitted, the applied search line is";
-            told.push(format!("{what}: {}", searches.join(" ")));
+            warnings.push(format!("{what}: {}", searches.join(" ")));
         }
-        told
+        warnings
     }
 
     /// Whether there are nameservers and all are loopback addresses, which pods cannot reach.

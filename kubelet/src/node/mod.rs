@@ -146,7 +146,7 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
     let mut health = node_health.subscribe();
     let mut sent: Option<(Value, tokio::time::Instant)> = None;
     // The resource version of the last status patch. Older versions from the watch are stale.
-    let mut told_in = 0;
+    let mut reported_in = 0;
     let mut pause = RETRY.0;
     let mut is_closed = false;
     let mut images = Vec::new();
@@ -157,10 +157,10 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
             images = listed;
         }
         let now = Timestamp::now();
-        let told = health.borrow_and_update().clone();
+        let reported = health.borrow_and_update().clone();
         let seen = own.now();
-        let is_overwritten = seen.is_since(told_in) && conditions.discard_overwritten(&seen.status.conditions);
-        conditions.observe(&told, now).into_iter().for_each(|reason| events.record_status(reason));
+        let is_overwritten = seen.is_since(reported_in) && conditions.discard_overwritten(&seen.status.conditions);
+        conditions.observe(&reported, now).into_iter().for_each(|reason| events.record_status(reason));
         if std::mem::replace(&mut is_closed, seen.spec.unschedulable) != seen.spec.unschedulable {
             events.record_status(if is_closed { "NodeNotSchedulable" } else { "NodeSchedulable" });
         }
@@ -168,7 +168,7 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
         let is_old = |(before, at): &(Value, tokio::time::Instant)| *before != wanted || at.elapsed() >= REPORT_PERIOD;
         // Restore the labels at most once per `STATUS_CHECK_PERIOD`, in case another client keeps overwriting them.
         let is_rested = sent.as_ref().is_none_or(|(_, at)| at.elapsed() >= STATUS_CHECK_PERIOD);
-        let is_relabelled = is_rested && seen.is_since(told_in) && !seen.has_labels(&lasting_labels());
+        let is_relabelled = is_rested && seen.is_since(reported_in) && !seen.has_labels(&lasting_labels());
         let due = is_overwritten || is_relabelled || sent.as_ref().is_none_or(is_old);
         let mut wait = STATUS_CHECK_PERIOD;
         if due {
@@ -180,9 +180,10 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
             let body = patch(body);
             match options.client.patch::<Value>(NODES, "", &options.node_name, Some("status"), body).await {
                 Ok(node) => {
-                    told_in = node["metadata"]["resourceVersion"].as_str().and_then(|own| own.parse().ok()).unwrap_or_default();
+                    reported_in =
+                        node["metadata"]["resourceVersion"].as_str().and_then(|own| own.parse().ok()).unwrap_or_default();
                     sent = Some((wanted, tokio::time::Instant::now()));
-                    node_health.mark_reported(told);
+                    node_health.mark_reported(reported);
                     failures.reset();
                     pause = RETRY.0;
                 }

@@ -74,9 +74,9 @@ impl Conditions {
 
     /// Discards conditions that another writer, such as the node lifecycle controller, has overwritten, so that the next
     /// observation counts as a transition. Returns whether there were any.
-    pub fn discard_overwritten(&mut self, said: &[Condition]) -> bool {
+    pub fn discard_overwritten(&mut self, reported: &[Condition]) -> bool {
         let before = self.since.len();
-        self.since.retain(|kind, (state, _)| said.iter().all(|one| one.kind != *kind || one.status == word(*state)));
+        self.since.retain(|kind, (state, _)| reported.iter().all(|one| one.kind != *kind || one.status == word(*state)));
         self.since.len() != before
     }
 
@@ -84,16 +84,16 @@ impl Conditions {
     pub fn observe(&mut self, health: &Health, now: Timestamp) -> Vec<&'static str> {
         self.runtime_error = health.network_error.clone().or_else(|| health.runtime.error());
         self.health = health.clone();
-        let mut news = Vec::new();
+        let mut events = Vec::new();
         for (kind, state) in self.all().map(|(kind, state, ..)| (kind, state)) {
             let before = self.since.get(kind).map(|(before, _)| *before);
             if before != Some(state) {
                 self.since.insert(kind.to_owned(), (state, time(now)));
                 // A new node is expected to start as NotReady, so that needs no event.
-                news.extend(reason(kind, state).filter(|reason| *reason != "NodeNotReady" || before.is_some()));
+                events.extend(reason(kind, state).filter(|reason| *reason != "NodeNotReady" || before.is_some()));
             }
         }
-        news
+        events
     }
 
     /// The type, status, reason and message of each condition.
@@ -363,8 +363,8 @@ mod tests {
         let list = conditions.list(None);
         assert_eq!(list[3]["lastTransitionTime"], "1970-01-01T00:00:00Z");
         assert_eq!(list[1]["lastTransitionTime"], "2026-01-01T00:00:00Z");
-        let said = |status: &str| [Condition { kind: "DiskPressure".to_owned(), status: status.to_owned() }];
-        assert!(!conditions.discard_overwritten(&said("False")) && conditions.discard_overwritten(&said("Unknown")));
+        let reported = |status: &str| [Condition { kind: "DiskPressure".to_owned(), status: status.to_owned() }];
+        assert!(!conditions.discard_overwritten(&reported("False")) && conditions.discard_overwritten(&reported("Unknown")));
         conditions.observe(&Health::default(), Timestamp::UNIX_EPOCH);
         assert_eq!(conditions.list(None)[1]["lastTransitionTime"], "1970-01-01T00:00:00Z");
     }

@@ -56,13 +56,13 @@ mod tests {
 
     #[test]
     fn only_system_oom_kills_are_reported() {
-        let told = |message: &str| victim(format!("3,1042,77023301,-;{message}\n SUBSYSTEM=memory\n").as_bytes());
+        let victim_of = |message: &str| victim(format!("3,1042,77023301,-;{message}\n SUBSYSTEM=memory\n").as_bytes());
         let rest = "total-vm:4kB, anon-rss:4kB, UID:0 pgtables:4kB oom_score_adj:0";
         assert_eq!(
-            told(&format!("Out of memory: Killed process 4242 (a (b)) {rest}")).as_deref(),
+            victim_of(&format!("Out of memory: Killed process 4242 (a (b)) {rest}")).as_deref(),
             Some("System OOM encountered, victim process: a (b), pid: 4242")
         );
-        assert_eq!(told(&format!("Memory cgroup out of memory: Killed process 4242 (a) {rest}")), None);
-        assert_eq!(told("eth0: link up"), None);
+        assert_eq!(victim_of(&format!("Memory cgroup out of memory: Killed process 4242 (a) {rest}")), None);
+        assert_eq!(victim_of("eth0: link up"), None);
     }
 }

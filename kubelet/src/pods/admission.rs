@@ -268,8 +268,8 @@ mod tests {
             assert_eq!(reason(pod, &[], true).as_deref(), Some("NodeShutdown"));
         }
         let both = Health { pressures: [Pressure::Disk, Pressure::Memory].into(), ..Health::default() };
-        let told = refuse_for_health(&asking, &both).map(|ended| ended.message);
-        assert_eq!(told.as_deref(), Some("The node had condition: [MemoryPressure DiskPressure]. "));
+        let error_text = refuse_for_health(&asking, &both).map(|ended| ended.message);
+        assert_eq!(error_text.as_deref(), Some("The node had condition: [MemoryPressure DiskPressure]. "));
     }
 
     #[test]

@@ -44,8 +44,8 @@ impl Worker {
     /// space.
     pub(super) async fn release_volumes(&self, pod: &Pod) {
         self.pods.forget_claims(model::uid(pod));
-        let folder = volumes::pod_folder(&self.options.root, pod);
-        if let Err(error) = volumes::tear_down(&self.drivers.csi, &folder).await {
+        let directory = volumes::pod_folder(&self.options.root, pod);
+        if let Err(error) = volumes::tear_down(&self.drivers.csi, &directory).await {
             tracing::warn!(pod = model::describe(pod), %error, "cannot remove the pod's volumes");
         }
     }
@@ -55,8 +55,8 @@ impl Worker {
         let pod = &desired.pod;
         self.drivers.release(pod).await;
         self.release_volumes(pod).await;
-        let folder = volumes::pod_folder(&self.options.root, pod);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || volumes::remove(&folder)).await {
+        let directory = volumes::pod_folder(&self.options.root, pod);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || volumes::remove(&directory)).await {
             tracing::warn!(pod = model::describe(pod), %error, "cannot remove the pod's directory");
         }
         remove_logs(&self.options, pod).await;

@@ -249,10 +249,10 @@ pub fn seccomp(options: &Options, pod: &Pod, spec: &ContainerSpec) -> Seccomp {
     seccomp_of(profile, options.configuration.seccomp_default, &options.root.join("seccomp"))
 }
 
-fn seccomp_of(profile: Option<&SeccompProfile>, by_default: bool, folder: &Path) -> Seccomp {
+fn seccomp_of(profile: Option<&SeccompProfile>, by_default: bool, directory: &Path) -> Seccomp {
     match profile.map(|profile| (profile.type_.as_str(), profile.localhost_profile.as_deref())) {
         Some(("RuntimeDefault", _)) => Seccomp::RuntimeDefault,
-        Some(("Localhost", Some(name))) => Seccomp::Localhost(folder.join(name)),
+        Some(("Localhost", Some(name))) => Seccomp::Localhost(directory.join(name)),
         None if by_default => Seccomp::RuntimeDefault,
         _ => Seccomp::Unconfined,
     }

@@ -79,10 +79,10 @@ impl Drivers {
         }
         let (processors, memory) =
             (self.cpu_manager.wanted(pod, containers.iter().copied()), self.memory.wanted(pod, containers.iter().copied()));
-        let mut wishes: Vec<Hints> = self.devices.topology_hints(pod, containers);
-        wishes.extend((processors > 0).then(|| self.cpu_manager.hints(processors)));
-        wishes.extend((!memory.is_empty()).then(|| self.memory.hints(&memory)));
-        self.placement.merge_hints(&wishes)
+        let mut all_hints: Vec<Hints> = self.devices.topology_hints(pod, containers);
+        all_hints.extend((processors > 0).then(|| self.cpu_manager.hints(processors)));
+        all_hints.extend((!memory.is_empty()).then(|| self.memory.hints(&memory)));
+        self.placement.merge_hints(&all_hints)
     }
 
     /// Prepares a container's devices and claims, and returns the additions to its configuration.

@@ -18,7 +18,7 @@ pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
     let mut rest = text;
     while !rest.is_empty() {
         let here = rest.trim_start_matches([' ', '\t']);
-        let mistake = |what: &str| {
+        let error = |what: &str| {
             let line = text[..text.len() - here.len()].matches('\n').count() + 1;
             format!("invalid environment variable format at line {line}: {what}")
         };
@@ -27,9 +27,9 @@ pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
         if line.trim_end().is_empty() || line.starts_with('#') {
             continue;
         }
-        let (name, value) = line.split_once('=').ok_or_else(|| mistake("missing '='"))?;
+        let (name, value) = line.split_once('=').ok_or_else(|| error("missing '='"))?;
         if name.is_empty() || name.ends_with([' ', '\t']) {
-            return Err(mistake("the name must be immediately followed by '='"));
+            return Err(error("the name must be immediately followed by '='"));
         }
         if value.starts_with([' ', '\t']) {
             // As in a shell, whitespace after `=` leaves the variable empty.
@@ -39,12 +39,12 @@ pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
             continue;
         }
         if !value.starts_with('\'') {
-            return Err(mistake("value must be enclosed in single quotes"));
+            return Err(error("value must be enclosed in single quotes"));
         }
-        let (value, after) = here[name.len() + "='".len()..].split_once('\'').ok_or_else(|| mistake("unclosed single quote"))?;
+        let (value, after) = here[name.len() + "='".len()..].split_once('\'').ok_or_else(|| error("unclosed single quote"))?;
         let (end, after) = after.split_once('\n').unwrap_or((after, ""));
         if !end.trim().is_empty() && !end.trim().starts_with('#') {
-            return Err(mistake("unexpected content after closing quote"));
+            return Err(error("unexpected content after closing quote"));
         }
         if name == key {
             return Ok(Some(value.to_owned()));

@@ -42,7 +42,7 @@ struct Dependencies {
     /// The data that the container's environment variables reference.
     sources: Sources,
     /// Host directories of the pod's volumes.
-    folders: VolumePaths,
+    directories: VolumePaths,
     /// IDs of the images that the runtime mounts itself, by volume name.
     image_volumes: BTreeMap<String, String>,
 }
@@ -101,23 +101,23 @@ impl Worker {
             });
         }
         let mut sources = self.sources(pod, spec, addresses.clone()).await?;
-        let folder = volumes::folder(&self.options.root, pod);
+        let directory = volumes::folder(&self.options.root, pod);
         let access = self.access(false);
-        let (mut folders, errors) = volumes::prepare(&access, pod, &folder, &sources).await;
+        let (mut directories, errors) = volumes::prepare(&access, pod, &directory, &sources).await;
         errors.iter().for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
         if let Some((_, message)) = errors.into_iter().next() {
             if self.drivers.csi.was_beyond_limit(model::uid(pod)) {
-                self.reject(pod, admission::beyond_attachments(&volumes::missing(pod, &folders)));
+                self.reject(pod, admission::beyond_attachments(&volumes::missing(pod, &directories)));
             }
             return Err(NotStarted::new("ContainerCreating", message));
         }
         for (volume, path) in environment::files(spec) {
-            let text = folders.get(volume).and_then(|folder| env_file::read(folder, path));
+            let text = directories.get(volume).and_then(|directory| env_file::read(directory, path));
             sources.files.extend(text.map(|text| ((volume.to_owned(), path.to_owned()), text)));
         }
-        self.pods.set_claim_directories(model::uid(pod), volumes::claim_folders(pod, &folders, &self.drivers.csi));
-        let image_volumes = self.image_volumes(pod, &folder, &mut folders).await?;
-        Ok(Dependencies { addresses, sources, folders, image_volumes })
+        self.pods.set_claim_directories(model::uid(pod), volumes::claim_directories(pod, &directories, &self.drivers.csi));
+        let image_volumes = self.image_volumes(pod, &directory, &mut directories).await?;
+        Ok(Dependencies { addresses, sources, directories, image_volumes })
     }
 
     /// Builds the container's configuration, or fails with the Kubernetes error message. `image` is `None` if the sandbox runs
@@ -131,7 +131,7 @@ impl Worker {
         attempt: u32,
         processes: Processes,
     ) -> Result<ContainerConfig, String> {
-        let Dependencies { addresses, sources, folders, image_volumes } = around;
+        let Dependencies { addresses, sources, directories, image_volumes } = around;
         let status = match &image {
             Some(image) => self.options.images.image_status(image).await.map_err(|error| error.to_string())?,
             None => None,
@@ -144,8 +144,8 @@ impl Worker {
         let own = self.environment(pod, spec, &sources)?;
         let environment: Vec<_> = given.environment.into_iter().chain(own).collect();
         let (own, image_mounts) = mounts::split(spec, &image_volumes, self.has_recursive_read_only_mounts(), &environment)?;
-        let mut seen = mounts::mounts(&self.options, pod, &own, attempt, &folders, &environment, &addresses)?;
-        let blocks = mounts::devices(pod, spec, &folders)?;
+        let mut seen = mounts::mounts(&self.options, pod, &own, attempt, &directories, &environment, &addresses)?;
+        let blocks = mounts::devices(pod, spec, &directories)?;
         let shown = |block: &Mount| {
             let permissions = if block.read_only { "r" } else { "" }.to_owned();
             Device { host_path: block.host_path.clone(), permissions, ..Device::default() }
@@ -230,14 +230,14 @@ impl Worker {
     async fn image_volumes(
         &self,
         pod: &Pod,
-        folder: &Path,
-        folders: &mut VolumePaths,
+        directory: &Path,
+        directories: &mut VolumePaths,
     ) -> Result<BTreeMap<String, String>, NotStarted> {
         let mut left_to_runtime = BTreeMap::new();
         for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default() {
             let Some(source) = &volume.image else { continue };
             let reference = source.reference.as_deref().unwrap_or_default();
-            let at = folder.join("kubernetes.io~image").join(&volume.name);
+            let at = directory.join("kubernetes.io~image").join(&volume.name);
             let image = self.image_named(pod, None, reference, source.pull_policy.as_deref()).await.map_err(NotStarted::from)?;
             let mounted = self.options.images.mount_image(&image, &at).await.map_err(|error| {
                 let message = format!("MountVolume.SetUp failed for volume \"{}\" : {error}", volume.name);
@@ -245,7 +245,7 @@ impl Worker {
                 NotStarted::new("ContainerCreating", message)
             })?;
             match mounted {
-                ImageVolume::MountedOnNode => drop(folders.insert(volume.name.clone(), at)),
+                ImageVolume::MountedOnNode => drop(directories.insert(volume.name.clone(), at)),
                 ImageVolume::MountedByRuntime => drop(left_to_runtime.insert(volume.name.clone(), image)),
             }
         }
@@ -316,9 +316,9 @@ impl Worker {
         let observed = self.observe(model::uid(pod)).await;
         let sources = self.known(self.addresses(pod, &observed));
         let access = self.access(true);
-        let folder = volumes::folder(&self.options.root, pod);
-        let (folders, errors) = volumes::prepare(&access, pod, &folder, &sources).await;
-        self.pods.set_claim_directories(model::uid(pod), volumes::claim_folders(pod, &folders, &self.drivers.csi));
+        let directory = volumes::folder(&self.options.root, pod);
+        let (directories, errors) = volumes::prepare(&access, pod, &directory, &sources).await;
+        self.pods.set_claim_directories(model::uid(pod), volumes::claim_directories(pod, &directories, &self.drivers.csi));
         errors.iter().for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
     }
 }

@@ -24,24 +24,24 @@ pub fn folder(pod_logs: &Path) -> PathBuf {
     crate::server::log_folder(pod_logs).join("containers")
 }
 
-fn link(folder: &Path, pod: &Pod, container: &str, id: &str) -> PathBuf {
+fn link(directory: &Path, pod: &Pod, container: &str, id: &str) -> PathBuf {
     let name = format!("{}_{}_{container}-{id}", model::name(pod), model::namespace(pod));
     let kept: String = name.chars().take(NAME_BYTES_MAX - END.len()).collect();
-    folder.join(kept + END)
+    directory.join(kept + END)
 }
 
 /// Creates the link to a container's log. Idempotent.
-pub fn make(folder: &Path, pod: &Pod, container: &str, id: &str, log: &Path) -> io::Result<()> {
-    fs::create_dir_all(folder)?;
-    match symlink(log, link(folder, pod, container, id)) {
+pub fn make(directory: &Path, pod: &Pod, container: &str, id: &str, log: &Path) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    match symlink(log, link(directory, pod, container, id)) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }
 }
 
 /// Removes the link to the log of a container that is gone.
-pub fn remove(folder: &Path, pod: &Pod, container: &str, id: &str) -> io::Result<()> {
-    unlink(&link(folder, pod, container, id))
+pub fn remove(directory: &Path, pod: &Pod, container: &str, id: &str) -> io::Result<()> {
+    unlink(&link(directory, pod, container, id))
 }
 
 /// Removes a link unless it is gone already: the workers of all pods sweep the same directory concurrently.
@@ -66,11 +66,11 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
 }
 
 /// Removes all links that point to `logs`, regardless of their names.
-pub fn remove_to(folder: &Path, logs: &BTreeSet<PathBuf>) -> io::Result<()> {
+pub fn remove_to(directory: &Path, logs: &BTreeSet<PathBuf>) -> io::Result<()> {
     if logs.is_empty() {
         return Ok(());
     }
-    for path in list(folder)? {
+    for path in list(directory)? {
         if fs::read_link(&path).is_ok_and(|log| logs.contains(&log)) {
             unlink(&path)?;
         }
@@ -79,9 +79,9 @@ pub fn remove_to(folder: &Path, logs: &BTreeSet<PathBuf>) -> io::Result<()> {
 }
 
 /// Removes links whose target directory is gone. The log file itself may be briefly missing during rotation.
-pub fn sweep(folder: &Path) -> io::Result<()> {
-    for path in list(folder)? {
-        let is_lost = fs::read_link(&path).is_ok_and(|log| log.parent().is_some_and(|folder| !folder.exists()));
+pub fn sweep(directory: &Path) -> io::Result<()> {
+    for path in list(directory)? {
+        let is_lost = fs::read_link(&path).is_ok_and(|log| log.parent().is_some_and(|directory| !directory.exists()));
         if is_lost {
             unlink(&path)?;
         }
@@ -114,26 +114,26 @@ mod tests {
     #[test]
     fn link_survives_rotation_and_is_removed_with_its_log() {
         let place = tempfile::tempdir().unwrap();
-        let folder = folder(&place.path().join("pods"));
+        let directory = folder(&place.path().join("pods"));
         let pod: Pod = serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "shop"}})).unwrap();
         let log = |container: &str| place.path().join("pods/shop_web_u").join(container).join("0.log");
         for name in ["a", "b", "c"] {
             fs::create_dir_all(log(name).parent().unwrap()).unwrap();
             fs::write(log(name), name).unwrap();
-            make(&folder, &pod, name, "123", &log(name)).unwrap();
-            make(&folder, &pod, name, "123", &log(name)).unwrap();
+            make(&directory, &pod, name, "123", &log(name)).unwrap();
+            make(&directory, &pod, name, "123", &log(name)).unwrap();
         }
         assert_eq!(fs::read_to_string(place.path().join("containers/web_shop_a-123.log")).unwrap(), "a");
         fs::remove_file(log("a")).unwrap();
         fs::remove_dir_all(log("b").parent().unwrap()).unwrap();
-        remove(&folder, &pod, "c", "123").unwrap();
-        remove(&folder, &pod, "c", "123").unwrap();
-        sweep(&folder).unwrap();
-        let left: Vec<_> = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        remove(&directory, &pod, "c", "123").unwrap();
+        remove(&directory, &pod, "c", "123").unwrap();
+        sweep(&directory).unwrap();
+        let left: Vec<_> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(left, ["web_shop_a-123.log"], "the link is kept because its log may be rotating");
-        remove_to(&folder, &BTreeSet::from([log("a")])).unwrap();
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 0, "the link to a deleted log is removed");
-        let long = link(&folder, &pod, &"x".repeat(250), "123");
+        remove_to(&directory, &BTreeSet::from([log("a")])).unwrap();
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 0, "the link to a deleted log is removed");
+        let long = link(&directory, &pod, &"x".repeat(250), "123");
         assert_eq!(long.file_name().unwrap().len(), 255);
     }
 }

@@ -65,7 +65,7 @@ pub fn last_seen(status: &ContainerStatus) -> Option<Container> {
     let running = states.filter_map(|state| state.running.as_ref()).find_map(|running| running.started_at.as_ref());
     let started_at = nanoseconds(end.and_then(|end| end.started_at.as_ref()).or(running));
     let lost = ContainerStateTerminated::default();
-    let told = end.unwrap_or(&lost);
+    let reported = end.unwrap_or(&lost);
     Some(Container {
         id: id.to_owned(),
         // Matches no existing sandbox.
@@ -77,10 +77,10 @@ pub fn last_seen(status: &ContainerStatus) -> Option<Container> {
         state: if end.is_some() { ContainerState::Exited } else { ContainerState::Unknown },
         created_at: started_at,
         started_at,
-        finished_at: nanoseconds(told.finished_at.as_ref()).max(started_at),
-        exit_code: told.exit_code,
-        reason: told.reason.clone().unwrap_or_default(),
-        message: told.message.clone().unwrap_or_default(),
+        finished_at: nanoseconds(reported.finished_at.as_ref()).max(started_at),
+        exit_code: reported.exit_code,
+        reason: reported.reason.clone().unwrap_or_default(),
+        message: reported.message.clone().unwrap_or_default(),
         pid: 0,
         log_path: std::path::PathBuf::new(),
         labels: Default::default(),

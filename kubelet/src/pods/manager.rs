@@ -102,11 +102,11 @@ impl Manager {
             let listeners = [&changed, &mirrors, &sizes].map(Arc::clone);
             move || listeners.iter().for_each(|listener| listener.notify_one())
         };
-        let news = ring.clone();
+        let notify = ring.clone();
         let ours = ReflectorOptions { field_selector: format!("spec.nodeName={}", options.node_name), ..Default::default() };
-        let api = Reflector::start(options.client.clone(), PODS, ours, move |_| news(), cancel.clone());
-        let folder = options.configuration.static_pods.clone();
-        let statics = static_pods::start(folder, options.node_name.clone(), ring, cancel.clone());
+        let api = Reflector::start(options.client.clone(), PODS, ours, move |_| notify(), cancel.clone());
+        let directory = options.configuration.static_pods.clone();
+        let statics = static_pods::start(directory, options.node_name.clone(), ring, cancel.clone());
         let pods = Pods::new(api, statics, mirrors);
         let all = ReflectorOptions::default();
         let services = Reflector::start(options.client.clone(), SERVICES, all, |_| {}, cancel);
@@ -263,30 +263,35 @@ fn update(desired: &mut Desired, pod: &Arc<Pod>, ended: Option<Termination>) -> 
 /// Cleans up pods that were deleted while the kubelet was down: first their sandboxes, then their volumes.
 async fn remove_orphans(options: Options, drivers: Drivers, pods: Pods) {
     // List resources before pods, so that a pod that arrives in between is not mistaken for an orphan.
-    let folders: Vec<_> = std::fs::read_dir(options.root.join("pods")).into_iter().flatten().flatten().collect();
+    let directories: Vec<_> = std::fs::read_dir(options.root.join("pods")).into_iter().flatten().flatten().collect();
     let sandboxes = retry_runtime(|| options.runtime.list_sandboxes()).await;
     let known = pods.list();
     remove_sandboxes(&options.runtime, &sandboxes, &known).await;
     // A driver that hangs must not delay the next attempt to remove a sandbox.
-    tokio::spawn(release_orphaned_resources(options, drivers, folders, known));
+    tokio::spawn(release_orphaned_resources(options, drivers, directories, known));
 }
 
 /// Releases the devices, volumes and directories of all pods that are not in `known`.
-async fn release_orphaned_resources(options: Options, drivers: Drivers, folders: Vec<std::fs::DirEntry>, known: Vec<Arc<Pod>>) {
+async fn release_orphaned_resources(
+    options: Options,
+    drivers: Drivers,
+    directories: Vec<std::fs::DirEntry>,
+    known: Vec<Arc<Pod>>,
+) {
     let is_known = |uid: &str| known.iter().any(|pod| model::uid(pod) == uid);
     drivers.devices.keep(is_known);
     drivers.claims.keep(is_known).await;
     drivers.memory.keep(is_known);
     drivers.cpu_manager.keep(is_known).await;
-    let is_left = |folder: &std::fs::DirEntry| !folder.file_name().to_str().is_some_and(is_known);
-    let left = folders.into_iter().filter(is_left).map(|folder| {
-        let (drivers, logs, folder) = (&drivers, options.logs.clone(), folder.path());
+    let is_left = |directory: &std::fs::DirEntry| !directory.file_name().to_str().is_some_and(is_known);
+    let left = directories.into_iter().filter(is_left).map(|directory| {
+        let (drivers, logs, directory) = (&drivers, options.logs.clone(), directory.path());
         async move {
             // The directory removal below deletes or reports any leftovers.
-            let _ = volumes::tear_down(&drivers.csi, &folder).await;
+            let _ = volumes::tear_down(&drivers.csi, &directory).await;
             let remove = move || {
-                remove_logs(&logs, &folder)?;
-                volumes::remove(&folder)
+                remove_logs(&logs, &directory)?;
+                volumes::remove(&directory)
             };
             let removed = tokio::task::spawn_blocking(remove).await;
             if let Ok(Err(error)) = removed {
@@ -297,9 +302,9 @@ async fn release_orphaned_resources(options: Options, drivers: Drivers, folders:
     futures::future::join_all(left).await;
 }
 
-/// Removes the logs of the pod with the directory `folder`. Other logs may share the `logs` directory.
-fn remove_logs(logs: &Path, folder: &Path) -> std::io::Result<()> {
-    let uid = folder.file_name().unwrap_or_default().to_string_lossy();
+/// Removes the logs of the pod with the directory `directory`. Other logs may share the `logs` directory.
+fn remove_logs(logs: &Path, directory: &Path) -> std::io::Result<()> {
+    let uid = directory.file_name().unwrap_or_default().to_string_lossy();
     let is_its = |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().rsplit('_').next() == Some(&*uid);
     let mut own = std::fs::read_dir(logs).into_iter().flatten().flatten().filter(is_its);
     own.try_for_each(|entry| std::fs::remove_dir_all(entry.path()))

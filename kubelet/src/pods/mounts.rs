@@ -102,9 +102,9 @@ fn volume(pod: &Pod, mount: &VolumeMount, host_path: PathBuf) -> Mount {
 
 /// The host and container paths of a container's raw block volumes. Anything but a block device is rejected, because a directory
 /// could contain arbitrary user-created device nodes.
-pub fn devices(pod: &Pod, spec: &ContainerSpec, folders: &VolumePaths) -> Result<Vec<Mount>, String> {
+pub fn devices(pod: &Pod, spec: &ContainerSpec, directories: &VolumePaths) -> Result<Vec<Mount>, String> {
     let device = |device: &VolumeDevice| {
-        let host_path = folders.get(&device.name).ok_or_else(|| format!("volume {} is not available", device.name))?.clone();
+        let host_path = directories.get(&device.name).ok_or_else(|| format!("volume {} is not available", device.name))?.clone();
         if !fs::metadata(&host_path).is_ok_and(|metadata| metadata.file_type().is_block_device()) {
             return Err(format!("volume {} is not a block device", device.name));
         }
@@ -120,18 +120,18 @@ pub fn mounts(
     pod: &Pod,
     spec: &ContainerSpec,
     attempt: u32,
-    folders: &VolumePaths,
+    directories: &VolumePaths,
     environment: &[(String, String)],
     addresses: &[IpAddr],
 ) -> Result<Vec<Mount>, String> {
     let mut mounts = Vec::new();
     let own = volumes::pod_folder(&options.root, pod);
     for (number, mount) in spec.volume_mounts.iter().flatten().enumerate() {
-        let folder = folders.get(&mount.name).ok_or_else(|| format!("volume {} is not mounted", mount.name))?;
-        let mut seen = folder.clone();
+        let directory = directories.get(&mount.name).ok_or_else(|| format!("volume {} is not mounted", mount.name))?;
+        let mut seen = directory.clone();
         if let Some(part) = sub_path_of(mount, environment)? {
             seen = own.join(sub_path::FOLDER).join(&mount.name).join(&spec.name).join(number.to_string());
-            sub_path::mount_sub_path(folder, &part, &seen)?;
+            sub_path::mount_sub_path(directory, &part, &seen)?;
         }
         mounts.push(volume(pod, mount, seen));
     }
@@ -178,8 +178,8 @@ mod tests {
             volume_devices: Some(vec![VolumeDevice { name: "v".into(), device_path: "/dev/x".into() }]),
             ..ContainerSpec::default()
         };
-        let folders = VolumePaths::from([("v".to_owned(), PathBuf::from("/dev"))]);
-        assert_eq!(devices(&Pod::default(), &spec, &folders), Err("volume v is not a block device".to_owned()));
+        let directories = VolumePaths::from([("v".to_owned(), PathBuf::from("/dev"))]);
+        assert_eq!(devices(&Pod::default(), &spec, &directories), Err("volume v is not a block device".to_owned()));
     }
 
     #[test]

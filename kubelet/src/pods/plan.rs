@@ -122,8 +122,8 @@ fn has_ended(container: &Container) -> bool {
 }
 
 /// Builds an action that stops a container, optionally marking it for restart.
-fn stop(container: &Container, grace: Duration, message: String, starts_anew: bool) -> Action {
-    Action::Stop(Stop { message, restarts: starts_anew, ..Stop::of(container, grace) })
+fn stop(container: &Container, grace: Duration, message: String, will_restart: bool) -> Action {
+    Action::Stop(Stop { message, restarts: will_restart, ..Stop::of(container, grace) })
 }
 
 fn grace(pod: &Pod) -> Duration {
@@ -308,7 +308,7 @@ fn keep(
     plan: &mut Plan,
 ) {
     let round = Round::of(pod, observed, memory, now);
-    let words = |why: &str, starts_anew: bool| match (is_sidecar(spec), starts_anew) {
+    let words = |why: &str, will_restart: bool| match (is_sidecar(spec), will_restart) {
         // A sidecar is always restarted.
         (true, _) => format!("Init container {} {why}", spec.name),
         (false, true) => format!("Container {} {why}, will be restarted", spec.name),
@@ -328,12 +328,12 @@ fn keep(
                 _ => None,
             };
             if let Some((kind, probe)) = failed {
-                let starts_anew = survives_probes(pod, spec);
-                let message = words(&format!("failed {kind} probe"), starts_anew);
+                let will_restart = survives_probes(pod, spec);
+                let message = words(&format!("failed {kind} probe"), will_restart);
                 let own = probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
                 let seconds = own.unwrap_or_else(|| model::grace_seconds(pod));
                 let grace = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-                plan.actions.push(stop(newest, grace, message, starts_anew));
+                plan.actions.push(stop(newest, grace, message, will_restart));
             } else {
                 fit(pod, spec, newest, memory, plan);
             }

@@ -108,9 +108,9 @@ impl Pods {
     }
 
     /// Records the mount directories of a pod's PVCs.
-    pub(super) fn set_claim_directories(&self, uid: &str, folders: Vec<ClaimMount>) {
+    pub(super) fn set_claim_directories(&self, uid: &str, directories: Vec<ClaimMount>) {
         // Keep an existing entry, which holds the state of its volumes' stats collection.
-        self.claims.lock().entry(uid.to_owned()).or_insert(folders);
+        self.claims.lock().entry(uid.to_owned()).or_insert(directories);
     }
 
     /// Drops a pod's PVC directories when its volumes are released.

@@ -99,7 +99,7 @@ impl Worker {
         let (recorder, object) = (self.recorder.clone(), model::reference(pod, Some(spec)));
         let (wake, id) = (Arc::clone(&self.wake), id.to_owned());
         let found = self.probe_results.clone();
-        Arc::new(move |kind, told| match told {
+        Arc::new(move |kind, new_event| match new_event {
             ProbeEvent::Attempt(is_good, took) => {
                 let result = if is_good { "successful" } else { "failed" };
                 metrics::probed(&Probed { probe_type: kind.title(), result, ..labels.clone() }, took);
@@ -123,9 +123,9 @@ impl Worker {
 
     /// Moves pending probe results into the worker's state.
     pub(super) fn collect_probe_results(&self) {
-        let news = std::mem::take(&mut *self.probe_results.lock());
+        let results = std::mem::take(&mut *self.probe_results.lock());
         let mut memory = self.memory.lock();
-        for (id, kind, verdict) in news {
+        for (id, kind, verdict) in results {
             let verdicts: &mut Verdicts = memory.verdicts.entry(id.clone()).or_default();
             match kind {
                 Kind::Liveness => verdicts.live = Some(verdict),
@@ -164,8 +164,8 @@ mod tests {
             "name": "a", "containerID": "kontiki://x", "ready": true, "started": true, "restartCount": 0, "image": "", "imageID": "",
         }]});
         let pod: Pod = serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap();
-        let told = Verdicts { started: Some(true), ready: Some(true), live: None };
-        assert_eq!(known(&pod, "x"), told);
+        let verdicts = Verdicts { started: Some(true), ready: Some(true), live: None };
+        assert_eq!(known(&pod, "x"), verdicts);
         assert_eq!(known(&pod, "y"), Verdicts::default(), "a different container ID inherits no probe results");
     }
 }

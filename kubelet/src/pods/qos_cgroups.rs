@@ -27,18 +27,18 @@ const RETRY: Duration = Duration::from_secs(60);
 /// The settings for each of [`GROUPS`]. `room` is the node's capacity for pods.
 fn resources<'a>(room: &Capacity, pods: impl Iterator<Item = &'a Arc<Pod>>) -> [Resources; 3] {
     let burstable = pods.filter(|pod| config::qos_class(pod) == "Burstable");
-    let asked = burstable.map(|pod| resize::requested(pod).cpu).fold(0, i64::saturating_add);
+    let wanted = burstable.map(|pod| resize::requested(pod).cpu).fold(0, i64::saturating_add);
     let weight = |millis| Resources { cpu_shares: Some(config::weight(millis)), ..Resources::default() };
     let memory_limit = i64::try_from(room.memory_bytes).ok().filter(|bytes| *bytes > 0);
     let all = Resources { memory_limit, ..weight(i64::try_from(room.cpu_millis).unwrap_or(i64::MAX)) };
-    [all, weight(asked), weight(0)]
+    [all, weight(wanted), weight(0)]
 }
 
 /// Updates the QoS cgroups whenever `changed` is notified. Never returns.
 pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: Recorder) {
     // Do not subtract the eviction thresholds, so that pods are evicted before they reach the cgroup limit.
     let room = crate::allocatable::allocatable(&options.capacity, &options.configuration.reserved, &Default::default());
-    let (mut given, mut is_told) = (None, false);
+    let (mut given, mut is_reported) = (None, false);
     loop {
         let active: Vec<_> = pods.list().into_iter().filter(|pod| !model::is_over(pod)).collect();
         let wanted = resources(&room, active.iter());
@@ -51,7 +51,7 @@ pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: 
                 }
             }
             given = has_all.then_some(wanted);
-            if has_all && !std::mem::replace(&mut is_told, true) {
+            if has_all && !std::mem::replace(&mut is_reported, true) {
                 let (node, kind) = (node::reference(&options.node_name), EventType::Normal);
                 recorder.event(&node, kind, "NodeAllocatableEnforced", "Updated Node Allocatable limit across pods");
             }

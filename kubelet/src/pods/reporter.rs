@@ -49,15 +49,16 @@ pub fn covers(object: &Value, status: &Value) -> bool {
     }
 }
 
-/// Whether the kubelet's conditions in `all` match those in `told`, ignoring order and other writers' conditions.
-fn has_conditions(all: &[Value], told: &Value) -> bool {
-    let told = told.as_array().map(Vec::as_slice).unwrap_or_default();
+/// Whether the kubelet's conditions in `all` match those in `reported`, ignoring order and other writers' conditions.
+fn has_conditions(all: &[Value], reported: &Value) -> bool {
+    let reported = reported.as_array().map(Vec::as_slice).unwrap_or_default();
     let of = |list: &[Value], kind: &Value| list.iter().find(|condition| condition["type"] == *kind).cloned();
     let is_stale = |condition: &Value| {
-        owned(false).any(|kind| condition["type"] == kind) && !told.iter().any(|told| told["type"] == condition["type"])
+        owned(false).any(|kind| condition["type"] == kind)
+            && !reported.iter().any(|reported| reported["type"] == condition["type"])
     };
-    let is_there = |told: &Value| of(all, &told["type"]).is_some_and(|there| covers(&there, told));
-    told.iter().all(is_there) && !all.iter().any(is_stale)
+    let is_there = |reported: &Value| of(all, &reported["type"]).is_some_and(|there| covers(&there, reported));
+    reported.iter().all(is_there) && !all.iter().any(is_stale)
 }
 
 /// Builds the strategic merge patch for a status. It preserves conditions that other clients write concurrently.
@@ -70,7 +71,7 @@ fn patch(uid: &str, is_static: bool, mut status: Value) -> Value {
                 condition.entry(words).or_insert(Value::Null);
             }
         }
-        let gone = owned(is_static).filter(|kind| !order.iter().any(|told| told["type"] == **kind));
+        let gone = owned(is_static).filter(|kind| !order.iter().any(|reported| reported["type"] == **kind));
         conditions.extend(gone.map(|kind| json!({ "type": kind, "$patch": "delete" })));
         status["$setElementOrder/conditions"] = Value::Array(order);
     }
@@ -149,11 +150,11 @@ mod tests {
         let mut conditions: Vec<Value> = conditions.iter().map(|(kind, status)| condition(kind, status)).collect();
         (conditions[0]["reason"], conditions[0]["message"]) = (json!("Unschedulable"), json!("no node"));
         let pod = json!({"metadata": {"uid": "u"}, "status": {"conditions": conditions, "podIPs": [{"ip": "10.0.0.1"}]}});
-        let told = json!({
+        let reported = json!({
             "conditions": [condition("Ready", "False"), condition("PodScheduled", "True")], "podIPs": [{"ip": "10.0.0.2"}],
         });
         let patched = |is_static: bool| {
-            let patch = patch("u", is_static, told.clone());
+            let patch = patch("u", is_static, reported.clone());
             let patched = kontiki_api::patch::strategic_merge(pod.clone(), patch, type_).unwrap();
             let conditions = patched["status"]["conditions"].as_array().unwrap().clone();
             let mut kinds: Vec<String> = conditions.iter().map(|one| one["type"].as_str().unwrap().to_owned()).collect();

@@ -120,8 +120,9 @@ impl Allocation {
             let any = requests.is_some() || status.resources.is_some();
             any.then(|| (status.name.clone(), ResourceRequirements { requests, limits, ..ResourceRequirements::default() }))
         };
-        let whole =
-            status.and_then(|status| status.resources.as_ref()).map(|told| (POD_LEVEL.to_owned(), known_whole(pod, told)));
+        let whole = status
+            .and_then(|status| status.resources.as_ref())
+            .map(|reported| (POD_LEVEL.to_owned(), known_whole(pod, reported)));
         Self { containers: statuses.filter_map(given).chain(whole).collect(), pending: None }
     }
 
@@ -135,11 +136,11 @@ impl Allocation {
 
     /// Allocates the spec's resources if they fit on the node. `room` is called only if they differ from the current allocation.
     pub fn grant(&self, pod: &Pod, room: impl FnOnce() -> NodeResources) -> Self {
-        let wish = specs(pod).map(|spec| (spec.name.clone(), own(spec)));
-        let wish: BTreeMap<_, _> = wish.chain([(POD_LEVEL.to_owned(), pod_level(pod))]).collect();
-        let same = wish.iter().all(|(name, wanted)| self.containers.get(name).is_none_or(|given| alike(given, wanted)));
+        let desired = specs(pod).map(|spec| (spec.name.clone(), own(spec)));
+        let desired: BTreeMap<_, _> = desired.chain([(POD_LEVEL.to_owned(), pod_level(pod))]).collect();
+        let same = desired.iter().all(|(name, wanted)| self.containers.get(name).is_none_or(|given| alike(given, wanted)));
         if self.containers.is_empty() || same {
-            return Self { containers: wish, pending: None };
+            return Self { containers: desired, pending: None };
         }
         let room = room();
         let wanted = requested(pod);
@@ -163,7 +164,7 @@ impl Allocation {
             let message = format!("Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, capacity: {all}");
             return refused("Deferred", message);
         }
-        Self { containers: wish, pending: None }
+        Self { containers: desired, pending: None }
     }
 
     /// A copy of the pod with the allocated resources in its spec.
@@ -190,18 +191,22 @@ pub fn pod_level(pod: &Pod) -> ResourceRequirements {
 
 /// The spec's pod-level resources, with their amounts taken from the status. The status also has totals derived from the
 /// containers, which are ignored.
-fn known_whole(pod: &Pod, told: &ResourceRequirements) -> ResourceRequirements {
+fn known_whole(pod: &Pod, reported: &ResourceRequirements) -> ResourceRequirements {
     let own = pod_level(pod);
-    let known = |own: Option<BTreeMap<String, QuantityText>>, told: &Option<BTreeMap<String, QuantityText>>| {
+    let known = |own: Option<BTreeMap<String, QuantityText>>, reported: &Option<BTreeMap<String, QuantityText>>| {
         let mut own = own?;
         for (name, amount) in &mut own {
-            if let Some(told) = told.as_ref().and_then(|told| told.get(name)) {
-                amount.clone_from(told);
+            if let Some(reported) = reported.as_ref().and_then(|reported| reported.get(name)) {
+                amount.clone_from(reported);
             }
         }
         Some(own)
     };
-    ResourceRequirements { requests: known(own.requests, &told.requests), limits: known(own.limits, &told.limits), claims: None }
+    ResourceRequirements {
+        requests: known(own.requests, &reported.requests),
+        limits: known(own.limits, &reported.limits),
+        claims: None,
+    }
 }
 
 /// The pod's `status.resources`: its pod-level resources, and the totals derived from its containers.

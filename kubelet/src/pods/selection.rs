@@ -35,7 +35,7 @@ fn required(pod: &Pod) -> RequiredNodeAffinity {
 }
 
 pub fn tolerations(pod: &Pod) -> Vec<Toleration> {
-    let told = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
+    let declared = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let read = |one: &k8s_openapi::api::core::v1::Toleration| Toleration {
         key: text(&one.key),
@@ -44,7 +44,7 @@ pub fn tolerations(pod: &Pod) -> Vec<Toleration> {
         effect: text(&one.effect),
         toleration_seconds: one.toleration_seconds,
     };
-    told.iter().map(read).collect()
+    declared.iter().map(read).collect()
 }
 
 #[cfg(test)]

@@ -235,12 +235,12 @@ impl Input<'_> {
 
     /// Sets the pod-level `allocatedResources` and the `resources` applied to the pod's cgroup.
     fn set_pod_resources(&self, status: &mut Value) {
-        let told = resize::status_resources(self.pod);
-        if let Some(requests) = &told.requests {
+        let reported = resize::status_resources(self.pod);
+        if let Some(requests) = &reported.requests {
             status["allocatedResources"] = json!(requests);
         }
         let before = || self.pod.status.as_ref().and_then(|status| status.resources.clone());
-        let has = if self.pod_limits_applied() { told } else { before().unwrap_or(told) };
+        let has = if self.pod_limits_applied() { reported } else { before().unwrap_or(reported) };
         status["resources"] = json!(has);
     }
 

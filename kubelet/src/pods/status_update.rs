@@ -18,13 +18,13 @@ use crate::runtime::ContainerState;
 impl Worker {
     /// Records events for each container that enters restart or image pull backoff.
     pub(super) fn record_waiting_events(&self, pod: &Pod, plan: &Plan) {
-        let mut told = self.reported_waits.lock();
-        told.retain(|name, _| plan.waiting.contains_key(name));
+        let mut reported = self.reported_waits.lock();
+        reported.retain(|name, _| plan.waiting.contains_key(name));
         for (name, (reason, message)) in &plan.waiting {
-            if told.get(name) == Some(message) {
+            if reported.get(name) == Some(message) {
                 continue;
             }
-            told.insert(name.clone(), message.clone());
+            reported.insert(name.clone(), message.clone());
             let Some(spec) = model::container(pod, name) else { continue };
             let spec = spec.as_ref();
             if reason == "CrashLoopBackOff" {
@@ -47,16 +47,16 @@ impl Worker {
         status: &watch::Sender<Value>,
     ) {
         // Keep a reported terminal status: it cannot be recomputed once the containers are removed.
-        let was_told = model::is_deleted(pod) && status.borrow()["phase"].as_str().is_some_and(is_terminal);
-        if observed.sandboxes.is_empty() && (was_told || model::is_over(pod)) {
+        let was_reported = model::is_deleted(pod) && status.borrow()["phase"].as_str().is_some_and(is_terminal);
+        if observed.sandboxes.is_empty() && (was_reported || model::is_over(pod)) {
             return;
         }
         let mut waits = plan.waiting.clone();
         for action in &plan.actions {
             let Action::Start { container, .. } = action else { continue };
             // Keep the reported waiting reason until the next start attempt completes.
-            let told = reported_waiting_reason(&status.borrow(), container);
-            waits.extend(told.or_else(|| unstarted(observed, memory, container)).map(|reason| (container.clone(), reason)));
+            let reported = reported_waiting_reason(&status.borrow(), container);
+            waits.extend(reported.or_else(|| unstarted(observed, memory, container)).map(|reason| (container.clone(), reason)));
         }
         for (name, failure) in memory.failures.iter().filter(|(name, _)| !name.is_empty() && !model::is_deleted(pod)) {
             let fresh = failure.retry_at > Timestamp::now();
@@ -141,13 +141,17 @@ mod tests {
 
     #[test]
     fn retried_container_keeps_reported_waiting_reason() {
-        let told = |waiting: Value| {
+        let reported = |waiting: Value| {
             let status = json!({"containerStatuses": [{"name": "a", "state": {"waiting": waiting}}]});
             reported_waiting_reason(&status, "a")
         };
         let (reason, message) = ("CreateContainerConfigError", "secret \"nope\" not found");
-        assert_eq!(told(json!({"reason": reason, "message": message})), Some((reason.to_owned(), message.to_owned())));
-        assert_eq!(told(json!({"reason": "ContainerCreating"})), None, "the initial reason does not indicate a failed attempt");
+        assert_eq!(reported(json!({"reason": reason, "message": message})), Some((reason.to_owned(), message.to_owned())));
+        assert_eq!(
+            reported(json!({"reason": "ContainerCreating"})),
+            None,
+            "the initial reason does not indicate a failed attempt"
+        );
         assert_eq!(reported_waiting_reason(&json!({"containerStatuses": [{"name": "a", "state": {"running": {}}}]}), "a"), None);
         assert_eq!(reported_waiting_reason(&Value::Null, "a"), None);
     }

@@ -47,8 +47,8 @@ impl Ended {
 impl Worker {
     /// Stops a container and waits for it to exit. `ended` tracks the containers being stopped with it.
     pub(super) async fn stop(&self, pod: &Pod, stop: &Stop, observed: &Observed, ended: &Ended) {
-        let Stop { id, container: name, grace, message, after, restarts: starts_anew } = stop;
-        if *starts_anew {
+        let Stop { id, container: name, grace, message, after, restarts: will_restart } = stop;
+        if *will_restart {
             self.memory.lock().replaced.insert(id.clone());
         }
         let began = Instant::now();

@@ -75,9 +75,9 @@ impl SyncState {
     /// API.
     async fn wait_until_reported(&mut self, desired: &mut watch::Receiver<Desired>) {
         let last = self.status.borrow().clone();
-        let told = async { drop(self.sent.wait_for(|sent| *sent == last || last.is_null()).await) };
+        let wait = async { drop(self.sent.wait_for(|sent| *sent == last || last.is_null()).await) };
         tokio::select! {
-            () = told => {}
+            () = wait => {}
             Ok(_) = desired.wait_for(|desired| desired.removed) => {}
         }
     }
@@ -197,24 +197,24 @@ impl Worker {
             plan
         };
         tokio::pin!(step);
-        let mut has_news = false;
+        let mut has_changes = false;
         let plan = loop {
             tokio::select! {
                 plan = &mut step => break plan,
                 changed = desired.changed() => match changed {
                     // A deletion does not wait for an image pull, and a shorter grace period applies immediately.
                     Ok(()) if is_urgent(now, &desired.borrow()) => return None,
-                    Ok(()) => has_news = true,
+                    Ok(()) => has_changes = true,
                     Err(_) => break step.await,
                 },
                 // Containers may take minutes to stop, and their readiness must still be reported so that traffic drains.
                 () = self.wake.notified(), if model::is_deleted(&now.pod) || now.ended.is_some() => {
-                    has_news = true;
+                    has_changes = true;
                     self.observe_and_plan(now, status).await;
                 }
             }
         };
-        if has_news {
+        if has_changes {
             // The executed plan predates the update, so sync again.
             desired.mark_changed();
         }

@@ -66,7 +66,7 @@ pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Res
     let (mut sender, connection) =
         http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(|error| unreachable(&error))?;
     let connection = tokio::spawn(connection);
-    let asked = async {
+    let sent_request = async {
         let request = Request::post(format!("http://{address}/grpc.health.v1.Health/Check"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
@@ -80,7 +80,7 @@ pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Res
         let trailers = collected.trailers().cloned().unwrap_or_default();
         verdict(&head.headers, &trailers, collected.to_bytes(), service)
     };
-    let verdict = asked.await;
+    let verdict = sent_request.await;
     connection.abort();
     verdict
 }

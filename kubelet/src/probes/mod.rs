@@ -139,14 +139,14 @@ pub async fn run(
             return;
         }
         let ask = || async {
-            let asked = Instant::now();
+            let started_at = Instant::now();
             let outcome = asker.run(&probe, timeout).await;
-            (outcome, asked.elapsed())
+            (outcome, started_at.elapsed())
         };
         let is_new = kind == Kind::Readiness && wait.is_zero();
         let mut first = if is_new { early(&ask).await } else { None };
         let mut count = Count::default();
-        let mut told = None;
+        let mut last_reported = None;
         let mut ticks = tokio::time::interval(period(&probe));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -169,8 +169,8 @@ pub async fn run(
                 tell(kind, event);
             }
             let verdict = count.take(is_good, &probe);
-            if verdict.is_some() && verdict != told {
-                told = verdict;
+            if verdict.is_some() && verdict != last_reported {
+                last_reported = verdict;
                 tell(kind, ProbeEvent::Verdict(verdict == Some(true)));
             }
             // Stop probing once startup has succeeded, or once the container is about to be killed.

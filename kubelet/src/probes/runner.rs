@@ -63,7 +63,7 @@ impl ProbeRunner {
         if let Some(Err(error)) = port.map(|port| number(&self.spec, port)) {
             return Outcome::Errored(error);
         }
-        let asked = async {
+        let probe_results = async {
             if let Some(action) = &probe.http_get {
                 self.http(action).await
             } else if let Some(action) = &probe.tcp_socket {
@@ -74,7 +74,7 @@ impl ProbeRunner {
                 Ok(None)
             }
         };
-        match tokio::time::timeout(timeout, asked).await {
+        match tokio::time::timeout(timeout, probe_results).await {
             Ok(Ok(None)) => Outcome::Success,
             Ok(Ok(Some(warning))) => Outcome::Warning(warning),
             Ok(Err(message)) => Outcome::Failure(message),
@@ -196,9 +196,9 @@ pub async fn get(asker: &ProbeRunner, action: &HTTPGetAction) -> Result<(), Stri
 
 /// Sends a GET and ignores the status. If the server lacks TLS, retries over plain HTTP without the `Authorization` header.
 async fn get_with_http_fallback(url: &str, headers: &[HTTPHeader]) -> Result<(), String> {
-    let asked = http::get(url, headers).await.map(drop);
-    let has_no_tls = asked.as_ref().is_err_and(|error| error.ends_with(http::NO_TLS));
-    let Some(rest) = url.strip_prefix("https:").filter(|_| has_no_tls) else { return asked };
+    let result = http::get(url, headers).await.map(drop);
+    let has_no_tls = result.as_ref().is_err_and(|error| error.ends_with(http::NO_TLS));
+    let Some(rest) = url.strip_prefix("https:").filter(|_| has_no_tls) else { return result };
     let is_open = |header: &&HTTPHeader| !header.name.eq_ignore_ascii_case("authorization");
     let headers: Vec<_> = headers.iter().filter(is_open).cloned().collect();
     http::get(&format!("http:{rest}"), &headers).await.map(drop)

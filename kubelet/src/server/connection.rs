@@ -127,9 +127,9 @@ mod tests {
         };
         let client = async {
             far.write_all(says).await.unwrap();
-            let mut heard = String::new();
-            far.read_to_string(&mut heard).await.unwrap();
-            heard
+            let mut received = String::new();
+            far.read_to_string(&mut received).await.unwrap();
+            received
         };
         let both = async { tokio::join!(serve(near, slow), client).1 };
         tokio::time::timeout(Duration::from_secs(3600), both).await.unwrap()

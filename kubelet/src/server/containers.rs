@@ -137,12 +137,12 @@ mod tests {
             format!("{container} terminated"),
             "container terminated without running"
         );
-        for (reason, told) in [
+        for (reason, expected) in [
             ("PodInitializing", "PodInitializing"),
             ("ErrImagePull", "image can't be pulled"),
             ("ImagePullBackOff", "trying and failing to pull image"),
         ] {
-            assert_eq!(in_state(json!({"waiting": {"reason": reason}})), format!("{container} waiting to start: {told}"));
+            assert_eq!(in_state(json!({"waiting": {"reason": reason}})), format!("{container} waiting to start: {expected}"));
         }
     }
 

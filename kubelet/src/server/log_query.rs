@@ -54,13 +54,13 @@ fn refuse(code: StatusCode, errors: &[FieldError]) -> Result<(), Refusal> {
 impl LogQuery {
     /// Parses the parameters. Returns the default value if none is set.
     fn parse(query: &Query) -> Result<Self, Refusal> {
-        let (mut errors, asked) = (Vec::new(), query.all("query"));
+        let (mut errors, queries) = (Vec::new(), query.all("query"));
         // A name with a slash refers to a file.
         let is_file = |name: &String| name.contains(['/', '\\']);
         let (files, services): (Vec<String>, Vec<String>) =
-            asked.iter().filter(|name| !name.trim().is_empty()).cloned().partition(is_file);
-        if !asked.is_empty() && files.is_empty() && services.is_empty() {
-            errors.push(FieldError::invalid("query", &json!(asked), "query cannot be empty"));
+            queries.iter().filter(|name| !name.trim().is_empty()).cloned().partition(is_file);
+        if !queries.is_empty() && files.is_empty() && services.is_empty() {
+            errors.push(FieldError::invalid("query", &json!(queries), "query cannot be empty"));
         }
         let mut time = |name: &str| {
             let text = query.get(name).filter(|text| !text.is_empty())?;
@@ -147,7 +147,7 @@ impl LogQuery {
 }
 
 /// Handles a log query; `None` if the request has only a path and no query.
-pub async fn answer(folder: &Path, path: &str, query: &Query) -> Option<Response<Body>> {
+pub async fn answer(directory: &Path, path: &str, query: &Query) -> Option<Response<Body>> {
     let wanted = match LogQuery::parse(query) {
         Ok(wanted) if wanted == LogQuery::default() => return None,
         Ok(wanted) => wanted,
@@ -160,12 +160,12 @@ pub async fn answer(folder: &Path, path: &str, query: &Query) -> Option<Response
         return Some(text(code, message));
     }
     if let Some(file) = wanted.files.first() {
-        return Some(system_logs::answer(folder, &format!("/logs/{}", file.replace('\\', "/").trim_matches('/'))).await);
+        return Some(system_logs::answer(directory, &format!("/logs/{}", file.replace('\\', "/").trim_matches('/'))).await);
     }
-    Some(of_services(folder, &wanted).await)
+    Some(of_services(directory, &wanted).await)
 }
 
-async fn of_services(folder: &Path, wanted: &LogQuery) -> Response<Body> {
+async fn of_services(directory: &Path, wanted: &LogQuery) -> Response<Body> {
     let known = known_to_journald().await;
     let in_files: Vec<&String> = wanted.services.iter().filter(|name| !known.contains(&format!("{name}.service"))).collect();
     if in_files.is_empty() {
@@ -182,7 +182,7 @@ async fn of_services(folder: &Path, wanted: &LogQuery) -> Response<Body> {
     }
     let mut all: Reader = Box::new(tokio::io::empty());
     for name in in_files {
-        all = match file_of(folder, name).await {
+        all = match file_of(directory, name).await {
             Some(file) => Box::new(all.chain(file)),
             None => Box::new(all.chain(std::io::Cursor::new(format!("\nlog not found for {name}\n").into_bytes()))),
         };
@@ -191,9 +191,9 @@ async fn of_services(folder: &Path, wanted: &LogQuery) -> Response<Body> {
 }
 
 /// Opens a service's log file, trying the conventional names.
-async fn file_of(folder: &Path, name: &str) -> Option<File> {
+async fn file_of(directory: &Path, name: &str) -> Option<File> {
     for place in [name.to_owned(), format!("{name}.log"), format!("{name}/{name}.log")] {
-        if let Ok(found) = inside(folder, &place).await
+        if let Ok(found) = inside(directory, &place).await
             && found.is_file()
         {
             return File::open(found).await.ok();
@@ -204,9 +204,9 @@ async fn file_of(folder: &Path, name: &str) -> Option<File> {
 
 /// The units that have journal entries, one per line; empty without journald.
 async fn known_to_journald() -> String {
-    let asked = Command::new("journalctl").args(["--field", "_SYSTEMD_UNIT"]).kill_on_drop(true).output();
-    match timeout(JOURNALD_TIMEOUT, asked).await {
-        Ok(Ok(told)) if told.status.success() => String::from_utf8_lossy(&told.stdout).into_owned(),
+    let printed = Command::new("journalctl").args(["--field", "_SYSTEMD_UNIT"]).kill_on_drop(true).output();
+    match timeout(JOURNALD_TIMEOUT, printed).await {
+        Ok(Ok(listing)) if listing.status.success() => String::from_utf8_lossy(&listing.stdout).into_owned(),
         _ => String::new(),
     }
 }
@@ -228,8 +228,8 @@ mod tests {
 
     use super::{super::query, *};
 
-    async fn ask(folder: &Path, path: &str, pairs: &[(&str, &str)]) -> Option<(u16, String)> {
-        let answer = answer(folder, path, &query(pairs)).await?;
+    async fn ask(directory: &Path, path: &str, pairs: &[(&str, &str)]) -> Option<(u16, String)> {
+        let answer = answer(directory, path, &query(pairs)).await?;
         let code = answer.status().as_u16();
         Some((code, String::from_utf8(answer.into_body().collect().await.unwrap().to_bytes().to_vec()).unwrap()))
     }
@@ -245,8 +245,8 @@ mod tests {
         assert_eq!(ask(&both).await.unwrap(), (200, "a said\nb said\n\nlog not found for kontiki-c\n".to_owned()));
         assert_eq!(ask(&[("query", "/kontiki-a.log")]).await.unwrap(), (200, "a said\n".to_owned()));
         assert_eq!(ask(&[]).await, None, "a request without parameters is not a log query");
-        let (code, told) = ask(&[("query", "kontiki-a"), ("tailLines", "1")]).await.unwrap();
-        assert!(code == 200 && told.contains("try without specifying options"), "{told}");
+        let (code, body) = ask(&[("query", "kontiki-a"), ("tailLines", "1")]).await.unwrap();
+        assert!(code == 200 && body.contains("try without specifying options"), "{body}");
     }
 
     #[tokio::test]
@@ -261,8 +261,8 @@ mod tests {
             (&[("query", "a"), ("boot", "1")], 406, "must be less than 1"),
             (&[("tailLines", "1")], 406, "cannot be empty with options"),
         ] {
-            let (found, told) = ask(place.path(), "/logs/", pairs).await.unwrap();
-            assert!(found == code && told.contains(part), "{pairs:?}: {found} {told}");
+            let (found, body) = ask(place.path(), "/logs/", pairs).await.unwrap();
+            assert!(found == code && body.contains(part), "{pairs:?}: {found} {body}");
         }
         assert_eq!(ask(place.path(), "/logs/pods/", &[("query", "a")]).await.unwrap().0, 406);
     }

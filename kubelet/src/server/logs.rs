@@ -106,8 +106,8 @@ pub fn answer(runtime: &Arc<dyn RuntimeService>, container: Container, query: &Q
     };
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     tokio::spawn(send(Arc::clone(runtime), container, wanted, sender));
-    let pieces = stream::unfold(receiver, async |mut receiver| receiver.recv().await.map(|piece| (piece, receiver)));
-    let body = StreamBody::new(futures::StreamExt::map(pieces, |piece: io::Result<Bytes>| piece.map(Frame::data)));
+    let chunks = stream::unfold(receiver, async |mut receiver| receiver.recv().await.map(|chunk| (chunk, receiver)));
+    let body = StreamBody::new(futures::StreamExt::map(chunks, |chunk: io::Result<Bytes>| chunk.map(Frame::data)));
     let mut response = Response::new(body.boxed_unsync());
     response.headers_mut().insert("content-type", http::HeaderValue::from_static("text/plain"));
     response

@@ -270,14 +270,14 @@ impl Shared {
 
     /// Serves the node's logs, by path or by service name.
     async fn system_logs(&self, path: &str, query: &Query) -> Response<Body> {
-        let (folder, configuration) = (system_logs::folder(&self.options.logs), &self.options.configuration);
+        let (directory, configuration) = (system_logs::folder(&self.options.logs), &self.options.configuration);
         if !configuration.system_logs {
             return text(StatusCode::METHOD_NOT_ALLOWED, "logs endpoint is disabled.\n");
         }
-        let answer = if configuration.log_query { log_query::answer(folder, path, query).await } else { None };
+        let answer = if configuration.log_query { log_query::answer(directory, path, query).await } else { None };
         match answer {
             Some(answer) => answer,
-            None => system_logs::answer(folder, path).await,
+            None => system_logs::answer(directory, path).await,
         }
     }
 
@@ -310,8 +310,8 @@ impl Shared {
             return text(StatusCode::BAD_REQUEST, "you must specify at least 1 of command");
         }
         let wanted = streams::StreamOptions::of(query);
-        let (runtime, asked) = (Arc::clone(&self.runtime), ExecRequest { command, stdin: wanted.stdin, tty: wanted.tty });
-        let begin = async move { runtime.exec(&container.id, asked).await };
+        let (runtime, sent_request) = (Arc::clone(&self.runtime), ExecRequest { command, stdin: wanted.stdin, tty: wanted.tty });
+        let begin = async move { runtime.exec(&container.id, sent_request).await };
         streams::answer(wanted, request, Box::new(|| Box::pin(begin)))
     }
 

@@ -33,41 +33,41 @@ pub fn folder(pod_logs: &Path) -> &Path {
 }
 
 /// Serves a path such as `/logs/pods/`.
-pub async fn answer(folder: &Path, path: &str) -> Response<Body> {
-    let found = match find(folder, path).await {
+pub async fn answer(directory: &Path, path: &str) -> Response<Body> {
+    let found = match find(directory, path).await {
         Ok(found) => found,
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return text(StatusCode::FORBIDDEN, "403 Forbidden\n"),
         Err(_) => return text(StatusCode::NOT_FOUND, "404 page not found\n"),
     };
-    let is_folder = found.is_dir();
-    if is_folder != path.ends_with('/') {
+    let is_directory = found.is_dir();
+    if is_directory != path.ends_with('/') {
         // Redirect, because relative links resolve against the URL's last slash.
         let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
-        let place = if is_folder { format!("{name}/") } else { format!("../{name}") };
+        let place = if is_directory { format!("{name}/") } else { format!("../{name}") };
         let mut response = text(StatusCode::MOVED_PERMANENTLY, "");
         if let Ok(place) = HeaderValue::from_str(&place) {
             response.headers_mut().insert(header::LOCATION, place);
         }
         return response;
     }
-    let shown = if is_folder { list(&found).await } else { file(&found).await };
+    let shown = if is_directory { list(&found).await } else { file(&found).await };
     shown.unwrap_or_else(|error| text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")))
 }
 
-async fn find(folder: &Path, path: &str) -> io::Result<PathBuf> {
+async fn find(directory: &Path, path: &str) -> io::Result<PathBuf> {
     let place = percent_decode_str(path.strip_prefix("/logs").unwrap_or(path)).decode_utf8_lossy().into_owned();
-    inside(folder, place.trim_matches('/')).await
+    inside(directory, place.trim_matches('/')).await
 }
 
-/// Canonicalizes `place` relative to `folder`. Fails with `NotFound` if it resolves outside.
-pub(super) async fn inside(folder: &Path, place: &str) -> io::Result<PathBuf> {
-    let folder = fs::canonicalize(folder).await?;
-    let found = fs::canonicalize(folder.join(place)).await?;
-    if found.starts_with(&folder) { Ok(found) } else { Err(io::ErrorKind::NotFound.into()) }
+/// Canonicalizes `place` relative to `directory`. Fails with `NotFound` if it resolves outside.
+pub(super) async fn inside(directory: &Path, place: &str) -> io::Result<PathBuf> {
+    let directory = fs::canonicalize(directory).await?;
+    let found = fs::canonicalize(directory.join(place)).await?;
+    if found.starts_with(&directory) { Ok(found) } else { Err(io::ErrorKind::NotFound.into()) }
 }
 
-async fn list(folder: &Path) -> io::Result<Response<Body>> {
-    let (mut entries, mut names) = (fs::read_dir(folder).await?, Vec::new());
+async fn list(directory: &Path) -> io::Result<Response<Body>> {
+    let (mut entries, mut names) = (fs::read_dir(directory).await?, Vec::new());
     while let Some(entry) = entries.next_entry().await? {
         let end = if entry.file_type().await?.is_dir() { "/" } else { "" };
         names.push(format!("{}{end}", entry.file_name().to_string_lossy()));
@@ -94,13 +94,13 @@ pub(super) type Reader = Box<dyn AsyncRead + Send + Unpin>;
 
 /// Builds a response that streams `reader` until EOF.
 pub(super) fn stream(reader: Reader) -> Response<Body> {
-    let pieces = try_unfold(reader, async |mut reader: Reader| {
-        let mut piece = BytesMut::with_capacity(CHUNK_BYTES);
-        let read = reader.read_buf(&mut piece).await?;
-        io::Result::Ok((read > 0).then(|| (Frame::data(Bytes::from(piece)), reader)))
+    let chunks = try_unfold(reader, async |mut reader: Reader| {
+        let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+        let read = reader.read_buf(&mut chunk).await?;
+        io::Result::Ok((read > 0).then(|| (Frame::data(Bytes::from(chunk)), reader)))
     });
     let mut response = text(StatusCode::OK, "");
-    *response.body_mut() = StreamBody::new(pieces).boxed_unsync();
+    *response.body_mut() = StreamBody::new(chunks).boxed_unsync();
     response
 }
 
@@ -117,8 +117,8 @@ mod tests {
         std::fs::write(logs.join("pods/a b/0.log"), "said").unwrap();
         std::fs::write(place.path().join("secret"), "hidden").unwrap();
         std::os::unix::fs::symlink(place.path().join("secret"), logs.join("link")).unwrap();
-        let folder = folder(&logs.join("pods")).to_owned();
-        assert_eq!(folder, logs);
+        let directory = folder(&logs.join("pods")).to_owned();
+        assert_eq!(directory, logs);
         for (path, code, body) in [
             ("/logs/", 200, "<!doctype html>\n<pre>\n<a href=\"link\">link</a>\n<a href=\"pods/\">pods/</a>\n</pre>\n"),
             ("/logs/pods/", 200, "<!doctype html>\n<pre>\n<a href=\"a%20b/\">a b/</a>\n</pre>\n"),
@@ -129,7 +129,7 @@ mod tests {
             ("/logs/%2e%2e/secret", 404, "404 page not found\n"),
             ("/logs/none", 404, "404 page not found\n"),
         ] {
-            let answer = answer(&folder, path).await;
+            let answer = answer(&directory, path).await;
             assert_eq!(answer.status().as_u16(), code, "{path}");
             assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), body, "{path}");
         }

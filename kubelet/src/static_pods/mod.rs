@@ -51,14 +51,14 @@ pub fn annotation<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
 
 /// Starts polling a manifest directory or a single manifest file. With `None` there are no static pods.
 pub fn start(
-    folder: Option<PathBuf>,
+    dir: Option<PathBuf>,
     node_name: String,
     changed: impl Fn() + Send + 'static,
     cancel: CancellationToken,
 ) -> StaticPods {
     let (sender, receiver) = watch::channel(None);
     tokio::spawn(async move {
-        let Some(folder) = folder else {
+        let Some(dir) = dir else {
             sender.send_replace(Some(Arc::default()));
             changed();
             // Keep the sender alive, so that receivers do not mistake the closed channel for a change.
@@ -72,7 +72,7 @@ pub fn start(
                 _ = period.tick() => {}
                 () = cancel.cancelled() => return,
             }
-            let (looked, removals) = (folder.clone(), Arc::clone(&removals));
+            let (looked, removals) = (dir.clone(), Arc::clone(&removals));
             let look = move || {
                 let removed = removals.take(&looked);
                 files(&looked).map(|files| (files, removed))
@@ -82,7 +82,7 @@ pub fn start(
                 Err(error) if error.kind() == io::ErrorKind::NotFound => (Files::new(), BTreeSet::new()),
                 Err(error) => {
                     // Keep the current pods running.
-                    tracing::warn!(directory = %folder.display(), %error, "cannot read the static pod directory");
+                    tracing::warn!(directory = %dir.display(), %error, "cannot read the static pod directory");
                     continue;
                 }
             };
@@ -93,14 +93,14 @@ pub fn start(
             let (paths, node) = (since.clone(), node_name.clone());
             let pods = tokio::task::spawn_blocking(move || pods(&paths, &node)).await.unwrap_or_default();
             known = files;
-            let news = |told: &mut Option<Arc<Vec<Arc<Pod>>>>| {
-                let is_news = told.as_deref() != Some(&pods);
-                if is_news {
-                    *told = Some(Arc::new(pods));
+            let publish = |last_reported: &mut Option<Arc<Vec<Arc<Pod>>>>| {
+                let is_changed = last_reported.as_deref() != Some(&pods);
+                if is_changed {
+                    *last_reported = Some(Arc::new(pods));
                 }
-                is_news
+                is_changed
             };
-            if sender.send_if_modified(news) {
+            if sender.send_if_modified(publish) {
                 changed();
             }
         }
@@ -188,15 +188,15 @@ mod tests {
 
     #[test]
     fn hidden_invalid_and_duplicate_manifests_are_skipped() {
-        let folder = tempfile::tempdir().unwrap();
-        let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
         write("a.yaml", &text("a"));
         write("b", &text("b"));
         write("c.yaml", &text("a"));
         write("d.yaml", "no pod");
         write(".e.yaml", &text("e"));
-        fs::create_dir(folder.path().join("f")).unwrap();
-        let found = files(folder.path()).unwrap();
+        fs::create_dir(directory.path().join("f")).unwrap();
+        let found = files(directory.path()).unwrap();
         assert_eq!(found.len(), 4);
         let paths: FirstSeen = found.into_keys().map(|path| (path, Timestamp::UNIX_EPOCH)).collect();
         let names: Vec<_> = pods(&paths, "n").iter().map(|pod| pod.metadata.name.clone().unwrap()).collect();
@@ -205,27 +205,27 @@ mod tests {
 
     #[test]
     fn static_pod_path_may_be_a_single_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a.yaml");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.yaml");
         fs::write(&path, text("a")).unwrap();
         assert_eq!(files(&path).unwrap().into_keys().collect::<Vec<_>>(), [path]);
     }
 
     #[test]
     fn removed_and_restored_file_counts_as_new() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, other) = (folder.path().join("a.yaml"), folder.path().join("b.yaml"));
+        let directory = tempfile::tempdir().unwrap();
+        let (path, other) = (directory.path().join("a.yaml"), directory.path().join("b.yaml"));
         [&path, &other].iter().for_each(|path| fs::write(path, text("a")).unwrap());
         let removals = Removals::new();
         let mut since = FirstSeen::new();
         let mut look = |second| {
-            let removed = removals.take(folder.path());
-            note(&mut since, &files(folder.path()).unwrap(), &removed, Timestamp::from_second(second).unwrap());
+            let removed = removals.take(directory.path());
+            note(&mut since, &files(directory.path()).unwrap(), &removed, Timestamp::from_second(second).unwrap());
             [&path, &other].map(|path| since[path].as_second())
         };
         assert_eq!(look(1), [1, 1]);
         assert_eq!(look(2), [1, 1]);
-        let aside = folder.path().join(".aside");
+        let aside = directory.path().join(".aside");
         fs::rename(&path, &aside).unwrap();
         fs::rename(&aside, &path).unwrap();
         assert_eq!(look(3), [3, 1]);
@@ -234,16 +234,16 @@ mod tests {
 
     #[test]
     fn replacement_with_same_mtime_and_length_is_detected() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a.yaml");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.yaml");
         fs::write(&path, text("a")).unwrap();
-        let before = files(folder.path()).unwrap();
-        let other = folder.path().join(".new");
+        let before = files(directory.path()).unwrap();
+        let other = directory.path().join(".new");
         fs::write(&other, text("b")).unwrap();
         let time = fs::metadata(&path).unwrap().modified().unwrap();
         fs::File::options().write(true).open(&other).unwrap().set_modified(time).unwrap();
         fs::rename(other, path).unwrap();
-        assert_ne!(files(folder.path()).unwrap(), before);
+        assert_ne!(files(directory.path()).unwrap(), before);
     }
 
     #[test]

@@ -79,7 +79,7 @@ fn reference(pod: &Value) -> Option<&'static str> {
     let volumes: Vec<&Value> = items(&spec["volumes"]).flat_map(sources).collect();
     let containers = items(&spec["initContainers"]).chain(items(&spec["containers"]));
     let variables: Vec<&Value> = containers.flat_map(variables).collect();
-    let wishes: [(&[&Value], &str, &str); 15] = [
+    let references: [(&[&Value], &str, &str); 15] = [
         (&[spec], "serviceAccountName", "serviceaccounts"),
         (&[spec], "imagePullSecrets", "secrets"),
         (&variables, "secretKeyRef", "secrets"),
@@ -96,9 +96,9 @@ fn reference(pod: &Value) -> Option<&'static str> {
         (&volumes, "clusterTrustBundle", "clustertrustbundles"),
         (&volumes, "podCertificate", "podcertificates"),
     ];
-    let is_said = |value: &Value| !value.is_null() && *value != "" && *value != json!([]);
-    let found = wishes.iter().find(|(places, field, _)| places.iter().any(|place| is_said(&place[*field])));
-    found.map(|(_, _, wish)| *wish)
+    let is_set = |value: &Value| !value.is_null() && *value != "" && *value != json!([]);
+    let found = references.iter().find(|(places, field, _)| places.iter().any(|place| is_set(&place[*field])));
+    found.map(|(_, _, reference_kind)| *reference_kind)
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -119,11 +119,11 @@ fn variables(container: &Value) -> impl Iterator<Item = &Value> {
 fn check(pod: &mut Value) -> Result<(), String> {
     let strategy = kinds::strategy(&PODS);
     strategy.set_defaults(pod);
-    let mistakes = strategy.validate(pod);
-    if mistakes.is_empty() {
+    let errors = strategy.validate(pod);
+    if errors.is_empty() {
         return Ok(());
     }
-    Err(format!("invalid pod: {}", mistakes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")))
+    Err(format!("invalid pod: {}", errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")))
 }
 
 #[cfg(test)]

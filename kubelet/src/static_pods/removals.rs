@@ -20,12 +20,12 @@ impl Removals {
     }
 
     /// Names of the files deleted or moved away since the last call. The first call starts the watch.
-    pub fn take(&self, folder: &Path) -> BTreeSet<OsString> {
+    pub fn take(&self, directory: &Path) -> BTreeSet<OsString> {
         let mut names = BTreeSet::new();
         let Some(notes) = &self.0 else { return names };
         // The directory may have been replaced. Adding an existing watch again is harmless.
         let wanted = WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::ONLYDIR;
-        if inotify::add_watch(notes, folder, wanted).is_err() {
+        if inotify::add_watch(notes, directory, wanted).is_err() {
             return names;
         }
         let mut buffer = [MaybeUninit::uninit(); 4096];

@@ -75,8 +75,8 @@ impl MemoryManager {
         for spec in containers.filter(|spec| model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec)) {
             let resources = spec.resources.as_ref();
             let all = [resources.and_then(|own| own.limits.as_ref()), resources.and_then(|own| own.requests.as_ref())];
-            let asked: BTreeMap<_, _> = all.into_iter().flatten().flatten().collect();
-            for (kind, amount) in asked.into_iter().filter(|(kind, _)| *kind == MEMORY || kind.starts_with("hugepages-")) {
+            let requested: BTreeMap<_, _> = all.into_iter().flatten().flatten().collect();
+            for (kind, amount) in requested.into_iter().filter(|(kind, _)| *kind == MEMORY || kind.starts_with("hugepages-")) {
                 let bytes = amount.0.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.whole()).ok());
                 *wanted.entry(kind.clone()).or_default() += bytes.unwrap_or(0);
             }

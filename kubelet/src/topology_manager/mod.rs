@@ -111,33 +111,33 @@ impl TopologyManager {
     }
 
     /// Merges the hints of all resources into one set of NUMA nodes; `None` if there is no affinity.
-    pub fn merge_hints(&self, wishes: &[Hints]) -> Result<Option<Nodes>, AdmissionError> {
+    pub fn merge_hints(&self, all_hints: &[Hints]) -> Result<Option<Nodes>, AdmissionError> {
         let is_single = self.rules.policy == Policy::SingleNode;
-        if self.rules.policy == Policy::None || wishes.is_empty() {
+        if self.rules.policy == Policy::None || all_hints.is_empty() {
             return Ok(None);
         }
         let best = |hints: &Hints| -> BTreeSet<Nodes> {
             let best = hints.iter().filter(|(nodes, is_small)| *is_small && (!is_single || nodes.count_ones() == 1));
             best.map(|(nodes, _)| *nodes).collect()
         };
-        let common = wishes.iter().map(best).reduce(|all, own| &all & &own).unwrap_or_default();
+        let common = all_hints.iter().map(best).reduce(|all, own| &all & &own).unwrap_or_default();
         match common.into_iter().min_by_key(|nodes| self.width(*nodes)) {
             None if self.rules.policy != Policy::BestEffort => Err(AdmissionError {
                 reason: "TopologyAffinityError",
                 message: "Resources cannot be allocated with Topology locality".to_owned(),
             }),
-            None => Ok(self.compromise(wishes)),
+            None => Ok(self.compromise(all_hints)),
             best => Ok(best),
         }
     }
 
     /// The best-effort fallback when no preferred set is common to all hints. Picks a set whose size is close to the number of
     /// NUMA nodes that the most demanding resource needs.
-    fn compromise(&self, wishes: &[Hints]) -> Option<Nodes> {
-        let wishes = || wishes.iter().filter(|hints| !hints.is_empty());
+    fn compromise(&self, all_hints: &[Hints]) -> Option<Nodes> {
+        let all_hints = || all_hints.iter().filter(|hints| !hints.is_empty());
         let least = |hints: &Hints| hints.iter().map(|(nodes, _)| nodes.count_ones()).min();
-        let wanted = wishes().filter_map(least).max()?;
-        let all = wishes().fold(BTreeSet::from([Nodes::MAX]), |all, hints| {
+        let wanted = all_hints().filter_map(least).max()?;
+        let all = all_hints().fold(BTreeSet::from([Nodes::MAX]), |all, hints| {
             let shared = all.iter().flat_map(|one| hints.iter().map(move |(nodes, _)| one & nodes));
             shared.filter(|nodes| *nodes != 0).collect()
         });
@@ -149,8 +149,8 @@ impl TopologyManager {
 
     /// Sort key of a set: fewest NUMA nodes, then smallest distances, then lowest IDs.
     fn width(&self, nodes: Nodes) -> (u32, u64, Nodes) {
-        let is_asked = self.rules.prefers_near && self.rules.policy != Policy::SingleNode;
-        let meant = || self.machine.iter().filter(|node| is_asked && nodes & bit(node.id) != 0);
+        let applies = self.rules.prefers_near && self.rules.policy != Policy::SingleNode;
+        let meant = || self.machine.iter().filter(|node| applies && nodes & bit(node.id) != 0);
         let distance = |from: &Node| -> u64 { meant().filter_map(|to| from.distances.get(&to.id)).sum() };
         (nodes.count_ones(), meant().map(distance).sum(), nodes)
     }

@@ -28,16 +28,16 @@ pub struct Node {
 }
 
 /// Reads the online NUMA nodes; empty if the kernel reports none.
-pub fn read(folder: &Path) -> Vec<Node> {
-    let numbers = topology::parse(&fs::read_to_string(folder.join("online")).unwrap_or_default());
-    numbers.iter().map(|id| one(&folder.join(format!("node{id}")), *id, &numbers)).collect()
+pub fn read(directory: &Path) -> Vec<Node> {
+    let numbers = topology::parse(&fs::read_to_string(directory.join("online")).unwrap_or_default());
+    numbers.iter().map(|id| one(&directory.join(format!("node{id}")), *id, &numbers)).collect()
 }
 
-fn one(folder: &Path, id: u32, all: &BTreeSet<u32>) -> Node {
-    let read = |file: &str| fs::read_to_string(folder.join(file)).unwrap_or_default();
+fn one(directory: &Path, id: u32, all: &BTreeSet<u32>) -> Node {
+    let read = |file: &str| fs::read_to_string(directory.join(file)).unwrap_or_default();
     let distances = read("distance");
     let distances = all.iter().copied().zip(distances.split_whitespace().filter_map(|distance| distance.parse().ok()));
-    let mut amounts = huge_pages(folder);
+    let mut amounts = huge_pages(directory);
     let set_aside: u64 = amounts.values().sum();
     // `Node 0 MemTotal:       24681188 kB`
     let meminfo = read("meminfo");
@@ -46,8 +46,8 @@ fn one(folder: &Path, id: u32, all: &BTreeSet<u32>) -> Node {
     Node { id, cpus: topology::parse(&read("cpulist")), distances: distances.collect(), amounts }
 }
 
-fn huge_pages(folder: &Path) -> Amounts {
-    let sizes = fs::read_dir(folder.join("hugepages")).into_iter().flatten().flatten();
+fn huge_pages(directory: &Path) -> Amounts {
+    let sizes = fs::read_dir(directory.join("hugepages")).into_iter().flatten().flatten();
     let amount = |size: fs::DirEntry| {
         let name = size.file_name();
         let bytes = name.to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse::<u64>().ok()? << 10;
@@ -65,9 +65,9 @@ mod tests {
 
     #[test]
     fn cpus_memory_and_distances_are_read_from_sysfs() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let write = |file: &str, text: &str| {
-            let path = folder.path().join(file);
+            let path = directory.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         };
@@ -76,7 +76,7 @@ mod tests {
         write("node2/distance", "21 10\n");
         write("node2/meminfo", "Node 2 MemTotal:       10240 kB\nNode 2 MemFree:        1 kB\n");
         write("node2/hugepages/hugepages-2048kB/nr_hugepages", "3\n");
-        let found = read(folder.path());
+        let found = read(directory.path());
         assert_eq!(found.iter().map(|node| node.id).collect::<Vec<_>>(), [0, 2]);
         let amounts = [("hugepages-2Mi".to_owned(), 6 << 20), ("memory".to_owned(), 4 << 20)].into();
         let distances = [(0, 21), (2, 10)].into();

@@ -27,20 +27,20 @@ pub struct Entry {
 pub type Entries = BTreeMap<String, Entry>;
 
 /// Replaces the directory's files with `entries`, unless they already match. Files are owned by `group`, if given.
-pub fn write(folder: &Path, entries: &Entries, group: Option<u32>) -> io::Result<()> {
+pub fn write(directory: &Path, entries: &Entries, group: Option<u32>) -> io::Result<()> {
     let entries = entries.iter().map(|(path, entry)| normalize(path).map(|path| (path, entry.clone())));
     let entries = &entries.collect::<io::Result<Entries>>()?;
-    fs::create_dir_all(folder)?;
-    fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
+    fs::create_dir_all(directory)?;
+    fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
     // The `..data` link may have been tampered with. Use its target, and later delete it, only if this writer could have created
     // it.
-    let old = fs::read_link(folder.join(DATA)).ok().filter(|old| is_own(old));
-    if old.is_some() && is_current(folder, entries, group) {
+    let old = fs::read_link(directory.join(DATA)).ok().filter(|old| is_own(old));
+    if old.is_some() && is_current(directory, entries, group) {
         // The kubelet may have crashed between swapping `..data` and creating the user-visible links.
-        return link_names(folder, entries);
+        return link_names(directory, entries);
     }
     let name = format!("..{}", uuid::Uuid::new_v4());
-    let new = folder.join(&name);
+    let new = directory.join(&name);
     fs::create_dir(&new)?;
     fs::set_permissions(&new, fs::Permissions::from_mode(0o755))?;
     for (path, entry) in entries {
@@ -54,17 +54,17 @@ pub fn write(folder: &Path, entries: &Entries, group: Option<u32>) -> io::Result
         }
         fs::set_permissions(&file, fs::Permissions::from_mode(file_mode(entry, group)))?;
     }
-    let turned = folder.join("..data_tmp");
+    let turned = directory.join("..data_tmp");
     let _ = fs::remove_file(&turned);
     symlink(&name, &turned)?;
-    fs::rename(&turned, folder.join(DATA))?;
-    link_names(folder, entries)?;
-    old.map_or(Ok(()), |old| walk::remove(&folder.join(old)))
+    fs::rename(&turned, directory.join(DATA))?;
+    link_names(directory, entries)?;
+    old.map_or(Ok(()), |old| walk::remove(&directory.join(old)))
 }
 
 /// Whether the volume has been populated at least once.
-pub fn is_filled(folder: &Path) -> bool {
-    folder.join(DATA).exists()
+pub fn is_filled(directory: &Path) -> bool {
+    directory.join(DATA).exists()
 }
 
 /// Whether a link target has the form that [`write`] creates: a sibling with the reserved `..` prefix.
@@ -88,8 +88,8 @@ fn file_mode(entry: &Entry, group: Option<u32>) -> u32 {
     group.map_or(entry.mode, |_| ownership::mode(entry.mode, false, true))
 }
 
-fn is_current(folder: &Path, entries: &Entries, group: Option<u32>) -> bool {
-    let data = folder.join(DATA);
+fn is_current(directory: &Path, entries: &Entries, group: Option<u32>) -> bool {
+    let data = directory.join(DATA);
     let same = |path: &String, entry: &Entry| {
         let file = data.join(path);
         let mode = fs::metadata(&file).map(|metadata| metadata.permissions().mode() & 0o7777);
@@ -98,17 +98,17 @@ fn is_current(folder: &Path, entries: &Entries, group: Option<u32>) -> bool {
     data.exists() && count(&data) == entries.len() && entries.iter().all(|(path, entry)| same(path, entry))
 }
 
-fn count(folder: &Path) -> usize {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let is_folder = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
-    entries.map(|entry| if is_folder(&entry) { count(&entry.path()) } else { 1 }).sum()
+fn count(directory: &Path) -> usize {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let is_directory = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
+    entries.map(|entry| if is_directory(&entry) { count(&entry.path()) } else { 1 }).sum()
 }
 
 /// Syncs the user-visible symlinks, which point into `..data`.
-fn link_names(folder: &Path, entries: &Entries) -> io::Result<()> {
+fn link_names(directory: &Path, entries: &Entries) -> io::Result<()> {
     let first = |path: &String| path.split('/').next().unwrap_or_default().to_owned();
     let wanted: std::collections::BTreeSet<String> = entries.keys().map(first).collect();
-    for entry in fs::read_dir(folder)?.flatten() {
+    for entry in fs::read_dir(directory)?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         // Keep directories: they are mount points of other volumes.
         if !name.starts_with("..") && !wanted.contains(&name) && entry.file_type()?.is_symlink() {
@@ -116,7 +116,7 @@ fn link_names(folder: &Path, entries: &Entries) -> io::Result<()> {
         }
     }
     for name in wanted {
-        let link = folder.join(&name);
+        let link = directory.join(&name);
         if link.symlink_metadata().is_err() {
             symlink(Path::new(DATA).join(&name), link)?;
         }
@@ -136,8 +136,8 @@ mod tests {
 
     #[test]
     fn files_are_replaced_atomically() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
         write(path, &entries(&[("a", "1"), ("d/b", "2")]), None).unwrap();
         assert_eq!(fs::read_to_string(path.join("d/b")).unwrap(), "2");
         let before = fs::read_link(path.join(DATA)).unwrap();
@@ -151,39 +151,39 @@ mod tests {
     #[test]
     fn target_of_tampered_data_link_is_not_deleted() {
         let place = tempfile::tempdir().unwrap();
-        let (folder, other) = (place.path().join("v"), place.path().join("other"));
+        let (directory, other) = (place.path().join("v"), place.path().join("other"));
         fs::create_dir_all(other.join("a")).unwrap();
         for target in [other.clone(), "../other".into(), "..".into(), "..x/../../other".into()] {
-            write(&folder, &entries(&[("a", "1")]), None).unwrap();
-            fs::remove_file(folder.join(DATA)).unwrap();
-            symlink(&target, folder.join(DATA)).unwrap();
-            write(&folder, &entries(&[("a", "2")]), None).unwrap();
+            write(&directory, &entries(&[("a", "1")]), None).unwrap();
+            fs::remove_file(directory.join(DATA)).unwrap();
+            symlink(&target, directory.join(DATA)).unwrap();
+            write(&directory, &entries(&[("a", "2")]), None).unwrap();
             assert!(other.join("a").exists(), "{}", target.display());
-            assert_eq!(fs::read_to_string(folder.join("a")).unwrap(), "2");
+            assert_eq!(fs::read_to_string(directory.join("a")).unwrap(), "2");
         }
     }
 
     #[test]
     fn paths_outside_volume_are_rejected() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         for path in ["../x", "/x", "", "..x", ".", "./..data", "a/../../x"] {
-            assert!(write(folder.path(), &entries(&[(path, "")]), None).is_err(), "{path}");
+            assert!(write(directory.path(), &entries(&[(path, "")]), None).is_err(), "{path}");
         }
     }
 
     #[test]
     fn redundant_path_components_are_normalized() {
-        let folder = tempfile::tempdir().unwrap();
-        write(folder.path(), &entries(&[("./a", "1"), ("d//./b/", "2")]), None).unwrap();
-        assert_eq!(["a", "d/b"].map(|path| fs::read_to_string(folder.path().join(path)).unwrap()), ["1", "2"]);
+        let directory = tempfile::tempdir().unwrap();
+        write(directory.path(), &entries(&[("./a", "1"), ("d//./b/", "2")]), None).unwrap();
+        assert_eq!(["a", "d/b"].map(|path| fs::read_to_string(directory.path().join(path)).unwrap()), ["1", "2"]);
     }
 
     #[test]
     fn missing_links_are_recreated_after_interrupted_write() {
-        let folder = tempfile::tempdir().unwrap();
-        write(folder.path(), &entries(&[("a", "1")]), None).unwrap();
-        fs::remove_file(folder.path().join("a")).unwrap();
-        write(folder.path(), &entries(&[("a", "1")]), None).unwrap();
-        assert_eq!(fs::read_to_string(folder.path().join("a")).unwrap(), "1");
+        let directory = tempfile::tempdir().unwrap();
+        write(directory.path(), &entries(&[("a", "1")]), None).unwrap();
+        fs::remove_file(directory.path().join("a")).unwrap();
+        write(directory.path(), &entries(&[("a", "1")]), None).unwrap();
+        assert_eq!(fs::read_to_string(directory.path().join("a")).unwrap(), "1");
     }
 }

@@ -46,8 +46,8 @@ mod tests {
 
     #[test]
     fn host_path_is_checked_or_created_according_to_type() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name).to_string_lossy().into_owned();
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name).to_string_lossy().into_owned();
         assert!(host_path(&path("none"), "Directory").unwrap_err().ends_with("is not a directory"));
         assert!(host_path(&path("f"), "FileOrCreate").unwrap().is_file());
         assert!(host_path(&path("d"), "DirectoryOrCreate").unwrap().is_dir());

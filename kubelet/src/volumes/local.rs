@@ -27,8 +27,8 @@ pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
 
 /// Renames a volume's directory so that [`sweep`] deletes it.
 pub fn mark_deleted(root: &Path, name: &str) -> io::Result<()> {
-    let folder = root.join(DIRECTORY);
-    match fs::rename(folder.join(name), folder.join(format!("{DELETED}{name}"))) {
+    let directory = root.join(DIRECTORY);
+    match fs::rename(directory.join(name), directory.join(format!("{DELETED}{name}"))) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done,
     }

@@ -29,21 +29,21 @@ pub struct ManagedDir {
 }
 
 /// Replaces the directory's files with `entries`. Performs blocking I/O.
-pub fn fill(folder: &ManagedDir, entries: &Entries) -> io::Result<()> {
-    let path = &folder.path;
+pub fn fill(directory: &ManagedDir, entries: &Entries) -> io::Result<()> {
+    let path = &directory.path;
     let outer = path.parent().unwrap_or(path);
     fs::create_dir_all(outer)?;
     // A container start can race with a volume refresh. Closing the descriptor releases the lock.
     let turn = File::open(outer)?;
     rustix::fs::flock(&turn, rustix::fs::FlockOperation::LockExclusive)?;
     // Do not shadow a directory that a previous kubelet populated on disk: running containers use it.
-    if folder.is_secret && !atomic::is_filled(path) {
+    if directory.is_secret && !atomic::is_filled(path) {
         memory::make(path, 0o755, 0)?;
     }
-    for place in folder.inner.iter().map(|inner| path.join(inner)).filter(|place| place.symlink_metadata().is_err()) {
+    for place in directory.inner.iter().map(|inner| path.join(inner)).filter(|place| place.symlink_metadata().is_err()) {
         fs::create_dir_all(place)?;
     }
-    atomic::write(path, entries, folder.group)
+    atomic::write(path, entries, directory.group)
 }
 
 /// Returns the mount points of other volumes nested in `volume`, relative to its mount path.
@@ -98,7 +98,7 @@ mod tests {
     #[ignore = "needs root"]
     fn secret_volumes_are_stored_in_tmpfs() {
         let place = tempfile::tempdir().unwrap();
-        let folder = |name: &str, is_secret| ManagedDir {
+        let directory = |name: &str, is_secret| ManagedDir {
             path: place.path().join("kind").join(name),
             is_secret,
             group: None,
@@ -109,14 +109,14 @@ mod tests {
             Entries::from([("key".to_owned(), entry)])
         };
         for (name, is_secret) in [("secret", true), ("open", false)] {
-            let folder = folder(name, is_secret);
-            fill(&folder, &files("1")).unwrap();
-            fill(&folder, &files("2")).unwrap();
-            assert_eq!(fs::read_to_string(folder.path.join("key")).unwrap(), "2");
-            assert!(memory::is_mounted(&folder.path) == is_secret && folder.path.join("inner").is_dir());
+            let directory = directory(name, is_secret);
+            fill(&directory, &files("1")).unwrap();
+            fill(&directory, &files("2")).unwrap();
+            assert_eq!(fs::read_to_string(directory.path.join("key")).unwrap(), "2");
+            assert!(memory::is_mounted(&directory.path) == is_secret && directory.path.join("inner").is_dir());
         }
         // A previous kubelet wrote this volume to disk, and containers use it.
-        let before = folder("before", true);
+        let before = directory("before", true);
         atomic::write(&before.path, &files("1"), None).unwrap();
         fill(&before, &files("2")).unwrap();
         assert!(!memory::is_mounted(&before.path) && fs::read_to_string(before.path.join("key")).unwrap() == "2");

@@ -86,26 +86,26 @@ pub struct ClaimMount {
 }
 
 /// The pod's mounted PVC volumes.
-pub fn claim_folders(pod: &Pod, folders: &VolumePaths, csi: &Arc<Csi>) -> Vec<ClaimMount> {
+pub fn claim_directories(pod: &Pod, directories: &VolumePaths, csi: &Arc<Csi>) -> Vec<ClaimMount> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-    let folder = |volume: &Volume| {
-        let (claim, path) = (claims::claim_name(pod, volume)?, folders.get(&volume.name)?.clone());
+    let directory = |volume: &Volume| {
+        let (claim, path) = (claims::claim_name(pod, volume)?, directories.get(&volume.name)?.clone());
         let driver = Arc::new(StatsCache::new(csi));
         Some(ClaimMount { volume: volume.name.clone(), claim, path, is_query_in_flight: Arc::default(), driver })
     };
-    volumes.iter().filter_map(folder).collect()
+    volumes.iter().filter_map(directory).collect()
 }
 
 /// Reason and message of the event for a volume failure.
 pub type VolumeEvent = (&'static str, String);
 
-/// Sets up or refreshes a pod's volumes under `folder`, and returns their paths and failures. One failure does not block the
+/// Sets up or refreshes a pod's volumes under `directory`, and returns their paths and failures. One failure does not block the
 /// other volumes.
-pub async fn prepare(access: &Access<'_>, pod: &Pod, folder: &Path, sources: &Sources) -> (VolumePaths, Vec<VolumeEvent>) {
+pub async fn prepare(access: &Access<'_>, pod: &Pod, directory: &Path, sources: &Sources) -> (VolumePaths, Vec<VolumeEvent>) {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let make = async |volume: &Volume| {
         let began = Instant::now();
-        let made = one(access, pod, volume, folder, sources).await;
+        let made = one(access, pod, volume, directory, sources).await;
         if !access.is_refresh {
             metrics::mounted(&plugin_name(volume), made.is_err(), began.elapsed());
         }
@@ -115,23 +115,23 @@ pub async fn prepare(access: &Access<'_>, pod: &Pod, folder: &Path, sources: &So
     let used = used(pod);
     let wanted = volumes.iter().filter(|volume| volume.image.is_none() && used.contains(volume.name.as_str()));
     let made = futures::future::join_all(wanted.map(make)).await;
-    let (mut folders, mut errors) = (VolumePaths::new(), Vec::new());
+    let (mut directories, mut errors) = (VolumePaths::new(), Vec::new());
     for one in made {
         match one {
-            Ok((name, path)) => drop(folders.insert(name, path)),
+            Ok((name, path)) => drop(directories.insert(name, path)),
             Err(error) => errors.push(error),
         }
     }
-    (folders, errors)
+    (directories, errors)
 }
 
 /// Names of the volumes that containers use but that are not set up yet.
-pub fn missing<'a>(pod: &'a Pod, folders: &VolumePaths) -> Vec<&'a str> {
+pub fn missing<'a>(pod: &'a Pod, directories: &VolumePaths) -> Vec<&'a str> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let used = used(pod);
     // Image volumes are mounted later.
     let names = volumes.iter().filter(|volume| volume.image.is_none()).map(|volume| volume.name.as_str());
-    names.filter(|name| used.contains(name) && !folders.contains_key(*name)).collect()
+    names.filter(|name| used.contains(name) && !directories.contains_key(*name)).collect()
 }
 
 /// Names of the volumes that containers use.
@@ -173,35 +173,41 @@ pub fn plugin_name(volume: &Volume) -> Cow<'static, str> {
     kind.into()
 }
 
-async fn one(access: &Access<'_>, pod: &Pod, volume: &Volume, folder: &Path, sources: &Sources) -> Result<PathBuf, VolumeError> {
+async fn one(
+    access: &Access<'_>,
+    pod: &Pod,
+    volume: &Volume,
+    directory: &Path,
+    sources: &Sources,
+) -> Result<PathBuf, VolumeError> {
     if let Some(host) = &volume.host_path {
         return Ok(host_path(&host.path, host.type_.as_deref().unwrap_or_default())?);
     }
     if let Some(wanted) = VolumeSpec::inline(pod, volume) {
-        return access.csi.mount(access, pod, &wanted, folder).await;
+        return access.csi.mount(access, pod, &wanted, directory).await;
     }
     if let Some(export) = Export::inline(volume) {
-        return Ok(export.set_up(folder).await?);
+        return Ok(export.set_up(directory).await?);
     }
     if let Some(claim) = claims::claim_name(pod, volume) {
         let found = claims::find(access.client, pod, volume, &claim, is_only_read(volume)).await;
         return match found.map_err(|error| Step::Find.failed(error))? {
             VolumeSource::Driver(wanted) => {
-                let mounted = access.csi.mount(access, pod, &wanted, folder).await;
+                let mounted = access.csi.mount(access, pod, &wanted, directory).await;
                 mounted.map_err(|fault| fault.of(&wanted.name, wanted.is_block))
             }
             VolumeSource::Server(export) => {
                 let name = export.name.clone();
-                export.set_up(folder).await.map_err(|error| VolumeError::from(error).of(&name, false))
+                export.set_up(directory).await.map_err(|error| VolumeError::from(error).of(&name, false))
             }
             VolumeSource::Node(found) => {
-                let shown = node::set_up(pod, &volume.name, &found, folder, access.is_refresh, access.client).await;
+                let shown = node::set_up(pod, &volume.name, &found, directory, access.is_refresh, access.client).await;
                 shown.map_err(|fault| fault.of(&found.name, found.kind == BLOCK_DEVICE))
             }
         };
     }
     if let Some(empty) = &volume.empty_dir {
-        let path = folder.join(EMPTY_DIR).join(&volume.name);
+        let path = directory.join(EMPTY_DIR).join(&volume.name);
         if !access.is_refresh {
             let page = huge_page(pod, empty.medium.as_deref().unwrap_or_default())?;
             let most = memory::size_limit(pod, empty, sources);
@@ -210,7 +216,7 @@ async fn one(access: &Access<'_>, pod: &Pod, volume: &Volume, folder: &Path, sou
         return Ok(path);
     }
     let kind = contents::kind(volume).ok_or_else(|| "this kind of volume is not supported on this node".to_owned())?;
-    let path = folder.join(format!("kubernetes.io~{kind}")).join(&volume.name);
+    let path = directory.join(format!("kubernetes.io~{kind}")).join(&volume.name);
     let files = match contents::files(access, pod, volume, sources).await {
         Err(error) if !access.is_refresh && atomic::is_filled(&path) => {
             // Start the next container with the existing contents.
@@ -283,8 +289,8 @@ fn empty_dir(
 /// Tears down the volumes of a terminated pod, waiting as long as its CSI drivers take.
 pub async fn tear_down(csi: &Csi, pod: &Path) -> std::io::Result<()> {
     let own = pod.join("volumes");
-    let removed = |folders: Vec<PathBuf>| async {
-        let remove = move || folders.iter().try_for_each(|folder| remove(folder));
+    let removed = |directories: Vec<PathBuf>| async {
+        let remove = move || directories.iter().try_for_each(|directory| remove(directory));
         tokio::task::spawn_blocking(remove).await.map_err(std::io::Error::other)?
     };
     let entries = fs::read_dir(&own).into_iter().flatten().flatten();
@@ -297,21 +303,21 @@ pub async fn tear_down(csi: &Csi, pod: &Path) -> std::io::Result<()> {
 }
 
 /// Unmounts everything under a directory and deletes the directory. Performs blocking I/O.
-pub fn remove(folder: &Path) -> std::io::Result<()> {
-    let folder = match folder.canonicalize() {
+pub fn remove(directory: &Path) -> std::io::Result<()> {
+    let directory = match directory.canonicalize() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        folder => folder?,
+        directory => directory?,
     };
     let mounts = fs::read_to_string("/proc/self/mounts")?;
     let places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
     // Outer mounts sort first, and detaching one also detaches its submounts.
-    let places: BTreeSet<&Path> = places.map(Path::new).filter(|at| at.starts_with(&folder)).collect();
+    let places: BTreeSet<&Path> = places.map(Path::new).filter(|at| at.starts_with(&directory)).collect();
     for at in places {
         let is_part = at.components().any(|name| name.as_os_str() == sub_path::FOLDER);
         // The mount may already have been detached with its parent.
         let _ = if is_part { sub_path::unmount(at) } else { umount2(at, MntFlags::MNT_DETACH) };
     }
-    walk::remove(&folder)
+    walk::remove(&directory)
 }
 
 /// Whether the pod has volumes that need refreshing, because they are backed by API objects or a CSI driver may need to republish
@@ -359,11 +365,11 @@ mod tests {
 
     #[test]
     fn empty_dir_is_world_writable() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("e");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("e");
         empty_dir(&path, &EmptyDirVolumeSource::default(), None, 0, None).unwrap();
         assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o777);
-        let path = folder.path().join("g");
+        let path = directory.path().join("g");
         empty_dir(&path, &EmptyDirVolumeSource::default(), None, 0, Some(nix::unistd::getgid().as_raw())).unwrap();
         assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o2777);
     }
@@ -417,12 +423,12 @@ mod tests {
         };
         let (there, gone) = (testing::client(&[(CONFIG_MAPS, "n", "c", json!({"data": {"key": "1"}}))]), testing::client(&[]));
         let (_, errors) = prepare(&gone, "red", false).await;
-        let told = "MountVolume.SetUp failed for volume \"gone\" : configmap \"c\" not found".to_owned();
-        assert_eq!(errors, [("FailedMount", told)]);
+        let expected = "MountVolume.SetUp failed for volume \"gone\" : configmap \"c\" not found".to_owned();
+        assert_eq!(errors, [("FailedMount", expected)]);
         assert!(prepare(&there, "red", false).await.1.is_empty());
-        let (folders, errors) = prepare(&gone, "blue", true).await;
-        assert_eq!((errors.len(), fs::read_to_string(folders["labels"].join("colour")).unwrap()), (1, "blue".to_owned()));
-        let (folders, errors) = prepare(&gone, "blue", false).await;
-        assert_eq!((errors.len(), fs::read_to_string(folders["gone"].join("key")).unwrap()), (0, "1".to_owned()));
+        let (directories, errors) = prepare(&gone, "blue", true).await;
+        assert_eq!((errors.len(), fs::read_to_string(directories["labels"].join("colour")).unwrap()), (1, "blue".to_owned()));
+        let (directories, errors) = prepare(&gone, "blue", false).await;
+        assert_eq!((errors.len(), fs::read_to_string(directories["gone"].join("key")).unwrap()), (0, "1".to_owned()));
     }
 }

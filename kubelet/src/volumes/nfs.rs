@@ -58,9 +58,9 @@ impl Export {
     /// Mounts the export under a pod's `volumes` directory. It stays mounted until the directory is removed.
     pub async fn set_up(&self, volumes: &Path) -> Result<PathBuf, String> {
         let words = |error: io::Error| error.to_string();
-        let folder = volumes.join(FOLDER);
-        fs::create_dir_all(&folder).map_err(words)?;
-        let at = folder.canonicalize().map_err(words)?.join(&self.name);
+        let directory = volumes.join(FOLDER);
+        fs::create_dir_all(&directory).map_err(words)?;
+        let at = directory.canonicalize().map_err(words)?.join(&self.name);
         if is_mounted(&at).map_err(words)? {
             return Ok(at);
         }
@@ -90,9 +90,9 @@ impl Export {
     }
 
     fn failure(&self, at: &Path, ended: &Output) -> String {
-        let said = [&ended.stdout, &ended.stderr].map(|text| String::from_utf8_lossy(text)).concat();
+        let output = [&ended.stdout, &ended.stderr].map(|text| String::from_utf8_lossy(text)).concat();
         format!(
-            "mount failed: exit status {}\nMounting command: mount\nMounting arguments: {} {} {}\nOutput: {said}",
+            "mount failed: exit status {}\nMounting command: mount\nMounting arguments: {} {} {}\nOutput: {output}",
             ended.status.code().unwrap_or(-1),
             self.kind().join(" "),
             self.source,

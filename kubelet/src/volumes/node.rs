@@ -96,10 +96,11 @@ fn begin(volumes: &Path, name: &str, source: &Path) -> io::Result<Option<bool>> 
     if own.join(format!("{name}{USED}")).symlink_metadata().is_ok() {
         return Ok(None);
     }
-    let below = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let below = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let pods = volumes.ancestors().nth(2).unwrap_or(volumes);
-    let others = below(pods).map(|pod| pod.join("volumes").join(FOLDER)).filter(|folder| *folder != own);
-    let is_first = !others.flat_map(|folder| below(&folder)).any(|link| fs::read_link(link).is_ok_and(|used| used == source));
+    let others = below(pods).map(|pod| pod.join("volumes").join(FOLDER)).filter(|directory| *directory != own);
+    let is_first =
+        !others.flat_map(|directory| below(&directory)).any(|link| fs::read_link(link).is_ok_and(|used| used == source));
     fs::create_dir_all(&own)?;
     match symlink(source, own.join(format!("{name}{BEGUN}"))) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -152,7 +153,7 @@ mod tests {
         assert_eq!(shown("3", Some("")).await, 0o660);
         fs::remove_dir_all(&disk).unwrap();
         let fault = place(&pod, "data", &volume(Some("")), &volumes("4"), false).await.unwrap_err();
-        let told = format!("MountVolume.NewMounter initialization failed for volume \"data\" : path {disk:?} does not exist");
-        assert_eq!(fault.event("data").1, told);
+        let expected = format!("MountVolume.NewMounter initialization failed for volume \"data\" : path {disk:?} does not exist");
+        assert_eq!(fault.event("data").1, expected);
     }
 }

@@ -86,14 +86,14 @@ impl Objects {
     fn start(&self, (key, namespace, name): &Reference) -> Watch {
         let users: Arc<Mutex<BTreeMap<String, Subscriber>>> = Arc::default();
         let cancel = CancellationToken::new();
-        let told = Arc::clone(&users);
+        let shared = Arc::clone(&users);
         let options = ReflectorOptions {
             namespace: namespace.clone(),
             field_selector: format!("metadata.name={name}"),
             ..ReflectorOptions::default()
         };
         let on_change = move |_: &kontiki_client::reflector::Change<Changed>| {
-            for user in told.lock().values() {
+            for user in shared.lock().values() {
                 user.stale.store(true, Ordering::Release);
                 user.wake.notify_one();
             }

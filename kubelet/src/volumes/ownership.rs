@@ -39,8 +39,8 @@ pub fn only_on_mismatch(pod: &Pod) -> bool {
 }
 
 /// Adds the `fsGroup` permission bits to a mode.
-pub fn mode(mode: u32, is_folder: bool, read_only: bool) -> u32 {
-    mode | if read_only { READABLE } else { WRITABLE } | if is_folder { FOLDER } else { 0 }
+pub fn mode(mode: u32, is_directory: bool, read_only: bool) -> u32 {
+    mode | if read_only { READABLE } else { WRITABLE } | if is_directory { FOLDER } else { 0 }
 }
 
 /// Recursively applies the group and its permissions to a volume.
@@ -52,15 +52,15 @@ pub fn apply(path: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> 
         return Ok(());
     }
     if metadata.is_dir() {
-        walk::below(path, &mut |folder, name, _| one(folder, name, OFlags::NOFOLLOW, group))?;
+        walk::below(path, &mut |directory, name, _| one(directory, name, OFlags::NOFOLLOW, group))?;
     }
     // Change the root last, since `OnRootMismatch` treats it as the completion marker.
     one(CWD, path, OFlags::empty(), group)
 }
 
 /// Changes one file through a descriptor, because another pod using the volume could replace it with a symlink.
-fn one(folder: BorrowedFd<'_>, name: impl Arg, follow: OFlags, group: u32) -> io::Result<()> {
-    let held = match openat(folder, name, OFlags::PATH | OFlags::CLOEXEC | follow, Mode::empty()) {
+fn one(directory: BorrowedFd<'_>, name: impl Arg, follow: OFlags, group: u32) -> io::Result<()> {
+    let held = match openat(directory, name, OFlags::PATH | OFlags::CLOEXEC | follow, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(()),
         held => held?,
     };
@@ -98,17 +98,17 @@ mod tests {
 
     #[test]
     fn fs_group_is_applied_recursively_without_following_symlinks() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("a")).unwrap();
-        fs::write(folder.path().join("a/b"), "").unwrap();
-        fs::set_permissions(folder.path().join("a/b"), fs::Permissions::from_mode(0o600)).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("a")).unwrap();
+        fs::write(directory.path().join("a/b"), "").unwrap();
+        fs::set_permissions(directory.path().join("a/b"), fs::Permissions::from_mode(0o600)).unwrap();
         let other = tempfile::NamedTempFile::new().unwrap();
-        std::os::unix::fs::symlink(other.path(), folder.path().join("a/link")).unwrap();
+        std::os::unix::fs::symlink(other.path(), directory.path().join("a/link")).unwrap();
         let group = nix::unistd::getgid().as_raw();
-        apply(folder.path(), group, false).unwrap();
-        let mode = |path: &str| folder.path().join(path).metadata().unwrap().mode() & 0o7777;
+        apply(directory.path(), group, false).unwrap();
+        let mode = |path: &str| directory.path().join(path).metadata().unwrap().mode() & 0o7777;
         assert_eq!((mode("a/b"), mode("a") & 0o2070, mode("a/link")), (0o660, 0o2070, 0o600));
-        apply(folder.path(), group, true).unwrap();
+        apply(directory.path(), group, true).unwrap();
     }
 
     #[test]

@@ -48,13 +48,13 @@ fn open(volume: &Path, part: &Path) -> io::Result<OwnedFd> {
     let mode = Mode::from_raw_mode(fstat(&root)?.st_mode & 0o7777);
     let mut at = PathBuf::from(".");
     for name in part.components().filter(|component| matches!(component, Component::Normal(_))) {
-        let folder = inside(&at)?;
-        match mkdirat(&folder, name.as_os_str(), mode) {
+        let directory = inside(&at)?;
+        match mkdirat(&directory, name.as_os_str(), mode) {
             Err(rustix::io::Errno::EXIST) => {}
             made => {
                 made?;
                 let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                fchmod(openat2(&folder, name.as_os_str(), flags, Mode::empty(), ResolveFlags::empty())?, mode)?;
+                fchmod(openat2(&directory, name.as_os_str(), flags, Mode::empty(), ResolveFlags::empty())?, mode)?;
             }
         }
         // Resolve symlinks, including absolute ones. If they change afterwards, `RESOLVE_BENEATH` still confines the path to the
@@ -119,15 +119,15 @@ mod tests {
 
     #[test]
     fn sub_path_cannot_escape_volume() {
-        let folder = tempfile::tempdir().unwrap();
-        let volume = folder.path().join("v");
+        let directory = tempfile::tempdir().unwrap();
+        let volume = directory.path().join("v");
         fs::create_dir(&volume).unwrap();
         fs::set_permissions(&volume, fs::Permissions::from_mode(0o1777)).unwrap();
         let open = |part: &str| open(&volume, Path::new(part)).map(|found| place(&found));
         assert!(open("a/b").unwrap().ends_with("v/a/b"));
         assert_eq!(volume.join("a/b").metadata().unwrap().permissions().mode() & 0o7777, 0o1777);
         fs::write(volume.join("a/file"), "").unwrap();
-        fs::create_dir(folder.path().join("beside")).unwrap();
+        fs::create_dir(directory.path().join("beside")).unwrap();
         for (link, to) in [("out", "/"), ("beside", "../beside"), ("in", "a/../a"), ("none", "gone")] {
             symlink(to, volume.join(link)).unwrap();
         }
@@ -138,17 +138,17 @@ mod tests {
         for part in ["out", "out/tmp", "beside", "beside/x", "none", "a/file/x"] {
             assert!(open(part).is_err(), "{part}");
         }
-        assert!(!folder.path().join("beside/x").exists());
+        assert!(!directory.path().join("beside/x").exists());
         for part in ["../x", "/etc", "a/../../x"] {
-            assert!(mount_sub_path(&volume, part, &folder.path().join("at")).is_err(), "{part}");
+            assert!(mount_sub_path(&volume, part, &directory.path().join("at")).is_err(), "{part}");
         }
     }
 
     #[test]
     #[ignore = "needs root"]
     fn sub_path_mount_is_unaffected_by_symlink_swap() {
-        let folder = tempfile::tempdir().unwrap();
-        let (volume, at) = (folder.path().join("v"), folder.path().join(FOLDER).join("v/c/0"));
+        let directory = tempfile::tempdir().unwrap();
+        let (volume, at) = (directory.path().join("v"), directory.path().join(FOLDER).join("v/c/0"));
         fs::create_dir_all(volume.join("part")).unwrap();
         fs::write(volume.join("part/own"), "own").unwrap();
         fs::write(volume.join("file"), "a file").unwrap();
@@ -159,7 +159,7 @@ mod tests {
         // On a container restart the mount is replaced, and the previously mounted files stay intact.
         mount_sub_path(&volume, "file", &at).unwrap();
         assert_eq!(fs::read_to_string(&at).unwrap(), "a file");
-        super::super::remove(&folder.path().join(FOLDER)).unwrap();
-        assert!(!folder.path().join(FOLDER).exists() && volume.join("before/own").exists());
+        super::super::remove(&directory.path().join(FOLDER)).unwrap();
+        assert!(!directory.path().join(FOLDER).exists() && volume.join("before/own").exists());
     }
 }

@@ -95,10 +95,10 @@ async fn request(access: &Access<'_>, pod: &Pod, audiences: &[&str], seconds: i6
 }
 
 /// Extracts the token and its lifetime from a response. The API server may grant less than was requested.
-fn read(answer: &Value, asked_seconds: i64) -> Option<(Token, Duration)> {
+fn read(answer: &Value, requested_seconds: i64) -> Option<(Token, Duration)> {
     let text = answer["status"]["token"].as_str()?.to_owned();
     let expires = answer["status"]["expirationTimestamp"].as_str().unwrap_or_default().to_owned();
-    let seconds = answer["spec"]["expirationSeconds"].as_i64().unwrap_or(asked_seconds);
+    let seconds = answer["spec"]["expirationSeconds"].as_i64().unwrap_or(requested_seconds);
     Some((Token { text, expires }, Duration::from_secs(u64::try_from(seconds).unwrap_or_default())))
 }
 

@@ -342,8 +342,14 @@ mod tests {
         };
         let own = json!({"group": "g", "version": "v1beta1", "kind": "Foo"});
         assert_eq!((&discovered()["responseKind"], &discovered()["subresources"][0]["responseKind"]), (&own, &own));
-        assert_eq!(discovered()["subresources"][1]["responseKind"], json!({"group": "autoscaling", "version": "v1", "kind": "Scale"}));
-        assert_eq!(discovered()["verbs"], json!(["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"]));
+        assert_eq!(
+            discovered()["subresources"][1]["responseKind"],
+            json!({"group": "autoscaling", "version": "v1", "kind": "Scale"})
+        );
+        assert_eq!(
+            discovered()["verbs"],
+            json!(["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"])
+        );
         entries.of(&Arc::new(Definition::parse(&definition("True"))));
         assert_eq!(discovered()["verbs"], json!(["delete", "deletecollection", "get", "list", "watch"]));
     }

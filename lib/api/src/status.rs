@@ -170,8 +170,8 @@ impl Status {
     #[must_use]
     pub fn invalid(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Self {
         // Deduplicate errors in the message.
-        let mut said = std::collections::HashSet::new();
-        let texts: Vec<String> = errors.iter().map(ToString::to_string).filter(|text| said.insert(text.clone())).collect();
+        let mut seen = std::collections::HashSet::new();
+        let texts: Vec<String> = errors.iter().map(ToString::to_string).filter(|text| seen.insert(text.clone())).collect();
         let list = match texts.as_slice() {
             [] => String::new(),
             [one] => format!(": {one}"),

@@ -121,8 +121,8 @@ impl Form {
             let mut parts = entry.split(';').map(str::trim);
             let media = parts.next().unwrap_or_default();
             let parameters: BTreeMap<&str, &str> = parts.filter_map(|part| part.split_once('=')).collect();
-            let asked = ["as", "g", "v"].map(|name| parameters.get(name).copied());
-            match (media, asked) {
+            let requested = ["as", "g", "v"].map(|name| parameters.get(name).copied());
+            match (media, requested) {
                 ("text/plain" | "text/*" | "*/*", [None, None, None]) => Some(Self::Text),
                 ("application/json" | "application/yaml", [Some(wanted), Some("config.k8s.io"), Some(version)])
                     if wanted == kind =>

@@ -24,9 +24,9 @@ impl Instant {
     /// Parses RFC 3339 into the instant and its UTC offset.
     #[must_use]
     pub fn parse(text: &str) -> Option<(Self, Offset)> {
-        let pieces = Pieces::parse(text).ok()?;
-        let (time, offset) = (pieces.time()?, pieces.to_numeric_offset()?);
-        let utc = pieces.date().to_datetime(time).checked_sub(seconds(offset)).ok()?;
+        let parts = Pieces::parse(text).ok()?;
+        let (time, offset) = (parts.time()?, parts.to_numeric_offset()?);
+        let utc = parts.date().to_datetime(time).checked_sub(seconds(offset)).ok()?;
         Some((Self(utc), offset))
     }
 

@@ -101,21 +101,21 @@ mod tests {
 
     #[test]
     fn invalid_constant_patterns_and_conversions_fail_before_evaluation() {
-        for (source, told) in [
+        for (source, expected) in [
             ("s.find(')') == ''", Err("unexpected ): `)`")),
             ("l.all(x, s.findAll('(', 1) == [])", Err("missing closing ): `(`")),
             ("matches(s, 'a**') || s.find('*') == ''", Err("invalid nested repetition operator: `**`")),
             ("s.find(x) == '' && s.contains('(')", Ok(())),
         ] {
-            let told = told.map_err(|told| format!("error parsing regexp: {told}"));
-            assert_eq!(Program::parse(source).unwrap().instantiate(), told, "{source}");
+            let expected = expected.map_err(|expected| format!("error parsing regexp: {expected}"));
+            assert_eq!(Program::parse(source).unwrap().instantiate(), expected, "{source}");
         }
-        for (source, told) in [
+        for (source, expected) in [
             ("l.all(x, x > int('0x10'))", Err("type conversion error from 'string' to 'int'".to_owned())),
             ("uint(-1) == 1u", Err("unsigned integer overflow".to_owned())),
             ("int(s) == int('10')", Ok(())),
         ] {
-            assert_eq!(Program::parse(source).unwrap().instantiate(), told, "{source}");
+            assert_eq!(Program::parse(source).unwrap().instantiate(), expected, "{source}");
         }
     }
 

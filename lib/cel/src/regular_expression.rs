@@ -63,15 +63,15 @@ impl Expression {
 pub fn compile_expression(pattern: &str) -> Result<Expression, String> {
     let mut translation =
         Translation { rest: pattern, out: String::with_capacity(pattern.len() + 8), open: 0, is_repeatable: false };
-    let told = |mistake: String| format!("error parsing regexp: {mistake}");
-    translation.run(pattern).map_err(told)?;
+    let describe = |problem: String| format!("error parsing regexp: {problem}");
+    translation.run(pattern).map_err(describe)?;
     match RegexBuilder::new(&translation.out).size_limit(ENGINE_BYTES_MAX).dfa_size_limit(SEARCH_BYTES_MAX).build() {
         Ok(regex) => Ok(Expression(Arc::new(Engine::Bytes(regex)))),
         Err(regex::Error::CompiledTooBig(_)) => {
-            let nfa = Nfa::compile(&translation.out).map_err(told)?;
+            let nfa = Nfa::compile(&translation.out).map_err(describe)?;
             Ok(Expression(Arc::new(Engine::Nfa(nfa))))
         }
-        Err(error) => Err(told(error.to_string())),
+        Err(error) => Err(describe(error.to_string())),
     }
 }
 
@@ -396,7 +396,7 @@ mod tests {
 
     #[test]
     fn syntax_error_messages_match_go() {
-        for (pattern, told) in [
+        for (pattern, expected) in [
             ("(", "missing closing ): `(`"),
             ("a)", "unexpected ): `a)`"),
             ("[a", "missing closing ]: `[a`"),
@@ -410,7 +410,7 @@ mod tests {
             ("a\\", "trailing backslash at end of expression: ``"),
             (r"\p{Nothing}", r"invalid character class range: `\p{Nothing}`"),
         ] {
-            assert_eq!(compile_expression(pattern).map(drop), Err(format!("error parsing regexp: {told}")), "{pattern}");
+            assert_eq!(compile_expression(pattern).map(drop), Err(format!("error parsing regexp: {expected}")), "{pattern}");
         }
     }
 }

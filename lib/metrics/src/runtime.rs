@@ -144,7 +144,10 @@ mod tests {
         count_tasks_by(|| Tasks { alive: 12, workers: 3 });
         let page = crate::text(&registry).unwrap();
         for line in ["go_goroutines 12", "go_sched_gomaxprocs_threads 3"] {
-            assert!(page.lines().any(|told| told.strip_suffix(".0").unwrap_or(told) == line), "{line} is not in\n{page}");
+            assert!(
+                page.lines().any(|reported| reported.strip_suffix(".0").unwrap_or(reported) == line),
+                "{line} is not in\n{page}"
+            );
         }
     }
 }

@@ -203,8 +203,8 @@ mod tests {
         let [Answer::Flow(flow), Answer::End(0)] = answers.as_slice() else { panic!("{answers:?}") };
         assert_eq!(flow.destination, ("10.96.0.7".parse().unwrap(), 53));
         assert_eq!(flow.reply_source, ("10.244.0.2".parse().unwrap(), 5353));
-        let asked = delete(Family::V4, flow);
-        assert_eq!(inside(&asked[HEADER + FAMILY..], ORIGINAL).unwrap(), original);
+        let request = delete(Family::V4, flow);
+        assert_eq!(inside(&request[HEADER + FAMILY..], ORIGINAL).unwrap(), original);
     }
 
     proptest! {

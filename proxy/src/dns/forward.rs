@@ -161,11 +161,11 @@ mod tests {
     async fn queries_over_the_in_flight_limit_fail_immediately() {
         let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let upstream = Upstream::new(vec![silent.local_addr().unwrap()]);
-        let mut questions: FuturesUnordered<_> = (0..IN_FLIGHT_MAX + 50).map(|_| upstream.forward(QUERY)).collect();
+        let mut requests: FuturesUnordered<_> = (0..IN_FLIGHT_MAX + 50).map(|_| upstream.forward(QUERY)).collect();
         for _ in 0..50 {
-            assert_eq!(questions.next().await.unwrap().unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+            assert_eq!(requests.next().await.unwrap().unwrap_err().kind(), io::ErrorKind::ResourceBusy);
         }
-        assert_eq!(questions.next().await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(requests.next().await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
@@ -189,15 +189,15 @@ mod tests {
 
     #[tokio::test]
     async fn upstream_query_ids_are_random() {
-        let asked = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let upstream = Upstream::new(vec![asked.local_addr().unwrap()]);
+        let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let upstream = Upstream::new(vec![server.local_addr().unwrap()]);
         let mut numbers = BTreeSet::new();
         for _ in 0..4 {
             let answered = async {
                 let mut bytes = [0; 512];
-                let (length, from) = asked.recv_from(&mut bytes).await.unwrap();
+                let (length, from) = server.recv_from(&mut bytes).await.unwrap();
                 assert_eq!(bytes[2..length], QUERY[2..]);
-                asked.send_to(&bytes[..length], from).await.unwrap();
+                server.send_to(&bytes[..length], from).await.unwrap();
                 bytes[..2].to_vec()
             };
             let (answer, number) = tokio::join!(upstream.forward(QUERY), answered);

@@ -56,8 +56,8 @@ pub fn registry() -> Registry {
 const TYPES: [&str; 16] =
     ["A", "AAAA", "ANY", "CNAME", "DNSKEY", "DS", "HTTPS", "MX", "NS", "NSEC", "NSEC3", "PTR", "RRSIG", "SOA", "SRV", "TXT"];
 
-fn type_of(asked: &str) -> &'static str {
-    TYPES.into_iter().find(|known| *known == asked).unwrap_or("other")
+fn type_of(record_type: &str) -> &'static str {
+    TYPES.into_iter().find(|known| *known == record_type).unwrap_or("other")
 }
 
 /// Metric labels of a query and its response.
@@ -74,12 +74,12 @@ pub struct QueryLabels {
     pub code: String,
 }
 
-pub(super) fn count(asked: QueryLabels, took: Duration) {
-    let proto = if asked.datagram { "udp" } else { "tcp" };
-    let family = if asked.v4 { "1" } else { "2" };
-    let zone = asked.zone;
-    REQUESTS.get_or_create(&Request { server: SERVER, zone: zone.clone(), proto, family, r#type: type_of(&asked.kind) }).inc();
-    RESPONSES.get_or_create(&Response { server: SERVER, zone, rcode: asked.code }).inc();
+pub(super) fn count(labels: QueryLabels, took: Duration) {
+    let proto = if labels.datagram { "udp" } else { "tcp" };
+    let family = if labels.v4 { "1" } else { "2" };
+    let zone = labels.zone;
+    REQUESTS.get_or_create(&Request { server: SERVER, zone: zone.clone(), proto, family, r#type: type_of(&labels.kind) }).inc();
+    RESPONSES.get_or_create(&Response { server: SERVER, zone, rcode: labels.code }).inc();
     SECONDS.observe(took.as_secs_f64());
 }
 
@@ -101,8 +101,8 @@ mod tests {
 
     #[test]
     fn unknown_record_types_are_counted_as_other() {
-        for (asked, counted) in [("A", "A"), ("HTTPS", "HTTPS"), ("TYPE4711", "other"), ("UNKNOWN(4711)", "other")] {
-            assert_eq!(type_of(asked), counted);
+        for (record_type, counted) in [("A", "A"), ("HTTPS", "HTTPS"), ("TYPE4711", "other"), ("UNKNOWN(4711)", "other")] {
+            assert_eq!(type_of(record_type), counted);
         }
     }
 }

@@ -124,18 +124,18 @@ impl Resolver {
     }
 
     /// Resolves a name. `query` is the raw message, which is forwarded for external names.
-    pub async fn reply(&self, asked: &Name, kind: RecordType, query: &[u8]) -> Reply {
-        let mut reply = self.look_up(asked, kind, query).await;
+    pub async fn reply(&self, query_name: &Name, kind: RecordType, query: &[u8]) -> Reply {
+        let mut reply = self.look_up(query_name, kind, query).await;
         shuffle_addresses(&mut reply.answers);
         reply
     }
 
-    async fn look_up(&self, asked: &Name, kind: RecordType, query: &[u8]) -> Reply {
-        let (answer, beside) = self.resolve_locally(&plain(asked), kind_of(kind));
+    async fn look_up(&self, query_name: &Name, kind: RecordType, query: &[u8]) -> Reply {
+        let (answer, beside) = self.resolve_locally(&plain(query_name), kind_of(kind));
         let mut reply =
             Reply { code: ResponseCode::NoError, authoritative: true, answers: vec![], authorities: vec![], additionals: vec![] };
         match answer {
-            Answer::Elsewhere => return self.resolve_upstream(asked, kind, query).await,
+            Answer::Elsewhere => return self.resolve_upstream(query_name, kind, query).await,
             Answer::NoSuchName => {
                 reply.code = ResponseCode::NXDomain;
                 reply.authorities.extend(self.authority());
@@ -144,7 +144,7 @@ impl Resolver {
             Answer::NotYetKnown => (reply.code, reply.authoritative) = (ResponseCode::ServFail, false),
             Answer::Found(records) => {
                 for record in &records {
-                    reply.answers.extend(self.wire(asked, record));
+                    reply.answers.extend(self.wire(query_name, record));
                 }
                 if let Some(Record::Cname(target)) = records.first().filter(|_| kind != RecordType::CNAME) {
                     let (code, followed) = self.chase(target.clone(), kind).await;
@@ -153,7 +153,7 @@ impl Resolver {
                 }
                 // Add the SOA record only for names in the cluster domain, because resolvers discard a response whose SOA record
                 // belongs to an unrelated zone.
-                if reply.answers.is_empty() && self.is_own(asked) {
+                if reply.answers.is_empty() && self.is_own(query_name) {
                     reply.authorities.extend(self.authority());
                 }
                 for (name, address) in beside {
@@ -195,8 +195,8 @@ impl Resolver {
         (ResponseCode::NoError, found)
     }
 
-    async fn resolve_upstream(&self, asked: &Name, kind: RecordType, query: &[u8]) -> Reply {
-        let question = (plain(asked), u16::from(kind));
+    async fn resolve_upstream(&self, query_name: &Name, kind: RecordType, query: &[u8]) -> Reply {
+        let question = (plain(query_name), u16::from(kind));
         let is_common = is_cacheable(query);
         let routes = self.router.current();
         let known = if is_common { routes.cache.lock().get(&question, Instant::now()) } else { None };

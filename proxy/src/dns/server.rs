@@ -67,14 +67,14 @@ pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &Cancella
 }
 
 async fn answer(address: Ipv4Addr, handler: Handler, holder: &SocketHolder, failures: &Failures, cancel: &CancellationToken) {
-    let mut told = String::new();
+    let mut reported = String::new();
     loop {
         match failures.record(Part::DnsServer, Server::bind(address, handler.clone(), holder).await) {
             Ok(server) => return server.serve(holder, failures, cancel.clone()).await,
-            Err(error) if error.to_string() == told => {}
+            Err(error) if error.to_string() == reported => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot start the DNS server, so this node's pods cannot resolve names; retrying");
-                told = error.to_string();
+                reported = error.to_string();
             }
         }
         tokio::select! {
@@ -201,21 +201,21 @@ impl Handler {
             return Reply::refusal(ResponseCode::NotImp);
         }
         let Ok(info) = request.request_info() else { return Reply::refusal(ResponseCode::FormErr) };
-        let asked = info.query.original().name().clone();
-        self.resolver.reply(&asked, info.query.query_type(), request.as_slice()).await
+        let query_name = info.query.original().name().clone();
+        self.resolver.reply(&query_name, info.query.query_type(), request.as_slice()).await
     }
 
     fn count(&self, request: &Request, code: ResponseCode, took: Duration) {
         let Ok(info) = request.request_info() else { return };
         let own = self.resolver.is_own(info.query.original().name());
-        let asked = QueryLabels {
+        let labels = QueryLabels {
             zone: if own { format!("{}.", self.resolver.domain) } else { ".".to_owned() },
             datagram: request.protocol() == Protocol::Udp,
             v4: request.src().is_ipv4(),
             kind: info.query.query_type().to_string(),
             code: name_of(code),
         };
-        metrics::count(asked, took);
+        metrics::count(labels, took);
     }
 }
 
@@ -266,7 +266,7 @@ mod tests {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         client.connect(server.local_addr().unwrap()).await.unwrap();
-        let asked = async {
+        let request = async {
             client.send(question).await.unwrap();
             let mut answer = vec![0; 4096];
             let length = client.recv(&mut answer).await.unwrap();
@@ -275,7 +275,7 @@ mod tests {
         };
         tokio::select! {
             () = udp::serve(server, Arc::new(handler), CancellationToken::new()) => panic!("it ended"),
-            answer = tokio::time::timeout(Duration::from_secs(30), asked) => answer.unwrap(),
+            answer = tokio::time::timeout(Duration::from_secs(30), request) => answer.unwrap(),
         }
     }
 
@@ -314,11 +314,11 @@ mod tests {
     async fn is_answered(address: Ipv4Addr) -> bool {
         let client = UdpSocket::bind("0.0.0.0:0").await.unwrap();
         client.connect((address, PORT)).await.unwrap();
-        let asked = async {
+        let request = async {
             client.send(&question("cluster.local.", RecordType::SOA).to_vec().unwrap()).await?;
             client.recv(&mut [0; 512]).await
         };
-        matches!(tokio::time::timeout(Duration::from_millis(200), asked).await, Ok(Ok(length)) if length > 0)
+        matches!(tokio::time::timeout(Duration::from_millis(200), request).await, Ok(Ok(length)) if length > 0)
     }
 
     #[test]
@@ -350,7 +350,7 @@ mod tests {
             // The client needs a route to the address.
             set_address("replace", address).await.unwrap();
             let somebody = UdpSocket::bind(("0.0.0.0", PORT)).await.unwrap();
-            let asked = async {
+            let check = async {
                 assert!(!is_answered(address).await);
                 drop(somebody);
                 while !is_answered(address).await {}
@@ -360,7 +360,7 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let holder = SocketHolder { directory: directory.path().to_owned(), program: &[] };
             let both = async {
-                tokio::join!(answer(address, handler(crate::index::tests::index(&[], &[])), &holder, &failures, &cancel), asked)
+                tokio::join!(answer(address, handler(crate::index::tests::index(&[], &[])), &holder, &failures, &cancel), check)
             };
             tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
         });

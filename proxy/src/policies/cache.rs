@@ -38,14 +38,14 @@ impl Cache {
     /// Creates a cache without pods.
     #[must_use]
     pub fn new(node: &str, policies: Vec<Arc<Policy>>, namespaces: Vec<Arc<Namespace>>) -> Self {
-        let mut picture = Self { node: node.to_owned(), places: HashMap::new(), own: BTreeSet::new() };
+        let mut cache = Self { node: node.to_owned(), places: HashMap::new(), own: BTreeSet::new() };
         for namespace in namespaces {
-            picture.namespace_mut(&namespace.metadata.name).namespace = Some(Arc::clone(&namespace));
+            cache.namespace_mut(&namespace.metadata.name).namespace = Some(Arc::clone(&namespace));
         }
         for policy in policies {
-            picture.namespace_mut(&policy.metadata.namespace).policies.push(Arc::clone(&policy));
+            cache.namespace_mut(&policy.metadata.namespace).policies.push(Arc::clone(&policy));
         }
-        picture
+        cache
     }
 
     fn namespace_mut(&mut self, name: &str) -> &mut NamespaceState {

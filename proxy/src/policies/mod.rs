@@ -115,11 +115,11 @@ impl Policies {
         cancel: &CancellationToken,
     ) -> Arc<Self> {
         let families = node_addresses.iter().map(Family::of).collect();
-        let news = Arc::<PendingChanges>::default();
-        let policies = reflector(client, NETWORK_POLICIES, &checkpoints, &news, request_full_sync, cancel);
+        let changes = Arc::<PendingChanges>::default();
+        let policies = reflector(client, NETWORK_POLICIES, &checkpoints, &changes, request_full_sync, cancel);
         let (client, node) = (client.clone(), node.to_owned());
         let (announced, covered) = (Mutex::default(), watch::Sender::default());
-        Arc::new(Self { client, node, dns, families, policies, checkpoints, pending: news, announced, covered })
+        Arc::new(Self { client, node, dns, families, policies, checkpoints, pending: changes, announced, covered })
     }
 
     /// Whether the policies have been listed from an API server, not just loaded from a checkpoint. A checkpoint may lack a
@@ -169,7 +169,7 @@ impl Policies {
     async fn sync_loop(&self, apply: impl AsyncFn(String) -> Result<(), Error>, period: Duration) {
         self.policies.synced().await;
         let mut tables: Vec<Table> = self.families.iter().map(|family| Table::new(*family, self.dns)).collect();
-        let (mut around, mut picture) = (None, Cache::new(&self.node, Vec::new(), Vec::new()));
+        let (mut around, mut cache) = (None, Cache::new(&self.node, Vec::new(), Vec::new()));
         let mut looks = nft::Checks::new(period);
         loop {
             let mut changes = self.pending.take();
@@ -182,12 +182,12 @@ impl Policies {
             changes.pods.extend(self.forget_announced(around.as_ref()));
             let is_whole = is_new || changes.needs_full_sync;
             if is_whole {
-                picture = self.build_cache(policies, around.as_ref());
-                changes.pods = picture.keys();
+                cache = self.build_cache(policies, around.as_ref());
+                changes.pods = cache.keys();
             } else {
-                changes.pods.iter().for_each(|key| picture.set_pod(key, self.known(around.as_ref(), key)));
+                changes.pods.iter().for_each(|key| cache.set_pod(key, self.known(around.as_ref(), key)));
             }
-            let mut script: String = tables.iter_mut().map(|table| table.change(&picture, &changes.pods, is_whole)).collect();
+            let mut script: String = tables.iter_mut().map(|table| table.change(&cache, &changes.pods, is_whole)).collect();
             if !script.is_empty() {
                 let held = tables.iter_mut().filter(|table| table.held == Some(true));
                 script.extend(held.map(|table| table.generation.renew(&name(table.family))));
@@ -200,7 +200,7 @@ impl Policies {
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
-            self.covered.send_replace(picture.covered());
+            self.covered.send_replace(cache.covered());
             let held =
                 tables.iter().map(|table| (name(table.family), (table.held == Some(true)).then_some(table.generation))).collect();
             let lost = nft::wait(&self.pending.notify, held, rules::NEVER_EMPTY, &mut looks).await;
@@ -214,14 +214,14 @@ impl Policies {
     /// Rebuilds the whole cache. Announced pods are included even if there are no policies, because `isolate` waits for them.
     fn build_cache(&self, policies: Vec<Arc<Policy>>, around: Option<&Reflectors>) -> Cache {
         let namespaces = around.map(|around| around.namespaces.list()).unwrap_or_default();
-        let mut picture = Cache::new(&self.node, policies, namespaces);
+        let mut cache = Cache::new(&self.node, policies, namespaces);
         let known = around.map(|around| around.pods.entries()).unwrap_or_default();
         let mut keys: BTreeSet<Key> = known.into_iter().map(|(key, _)| (key.namespace, key.name)).collect();
         keys.extend(self.announced.lock().keys().cloned());
-        keys.iter().for_each(|key| picture.set_pod(key, self.known(around, key)));
+        keys.iter().for_each(|key| cache.set_pod(key, self.known(around, key)));
         // `@dns` cannot collide with a real pod name.
-        picture.set_pod(&("kube-system".to_owned(), "@dns".to_owned()), vec![Arc::new(Pod::cluster_dns(self.dns))]);
-        picture
+        cache.set_pod(&("kube-system".to_owned(), "@dns".to_owned()), vec![Arc::new(Pod::cluster_dns(self.dns))]);
+        cache
     }
 
     /// Returns the API's version of a pod, followed by the locally announced version.
@@ -257,29 +257,29 @@ struct Reflectors {
 
 impl Reflectors {
     /// Starts both reflectors and waits until they are synced.
-    async fn follow(Policies { client, pending: news, policies, checkpoints, .. }: &Policies) -> Self {
+    async fn follow(Policies { client, pending: changes, policies, checkpoints, .. }: &Policies) -> Self {
         // The pod and namespace checkpoints are not updated while no policy exists, so delete them unless the policies also come
         // from a checkpoint.
         for resource in [PODS, NAMESPACES].into_iter().filter(|_| policies.is_listed()) {
             drop(tokio::fs::remove_file(checkpoint(checkpoints, resource)).await);
         }
         let cancel = CancellationToken::new();
-        let pods = reflector(client, PODS, checkpoints, news, on_pod_change, &cancel);
-        let namespaces = reflector(client, NAMESPACES, checkpoints, news, request_full_sync, &cancel);
+        let pods = reflector(client, PODS, checkpoints, changes, on_pod_change, &cancel);
+        let namespaces = reflector(client, NAMESPACES, checkpoints, changes, request_full_sync, &cancel);
         tokio::join!(pods.synced(), namespaces.synced());
         Self { pods, namespaces, _until_dropped: cancel.drop_guard() }
     }
 }
 
-fn request_full_sync<T: PartialEq>(news: &PendingChanges, change: &Change<T>) {
+fn request_full_sync<T: PartialEq>(updates: &PendingChanges, change: &Change<T>) {
     if change.old != change.new {
-        news.record(|changes| changes.needs_full_sync = true);
+        updates.record(|changes| changes.needs_full_sync = true);
     }
 }
 
-fn on_pod_change(news: &PendingChanges, change: &Change<Pod>) {
+fn on_pod_change(changes: &PendingChanges, change: &Change<Pod>) {
     if is_relevant(change) {
-        news.record_pod((change.key.namespace.clone(), change.key.name.clone()));
+        changes.record_pod((change.key.namespace.clone(), change.key.name.clone()));
     }
 }
 
@@ -293,12 +293,12 @@ fn reflector<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static
     client: &Client,
     resource: ResourceKey,
     checkpoints: &Path,
-    news: &Arc<PendingChanges>,
+    changes: &Arc<PendingChanges>,
     tell: fn(&PendingChanges, &Change<T>),
     cancel: &CancellationToken,
 ) -> Reflector<T> {
-    let news = Arc::clone(news);
-    let on_change = move |change: &Change<T>| tell(&news, change);
+    let changes = Arc::clone(changes);
+    let on_change = move |change: &Change<T>| tell(&changes, change);
     let file = checkpoint(checkpoints, resource);
     Reflector::start_with_checkpoint(client.clone(), resource, ReflectorOptions::default(), file, on_change, cancel.clone())
 }
@@ -332,11 +332,11 @@ impl Table {
 
     /// Returns the script that brings the table to the desired state, or an empty string. `pods` are the changed pods, and
     /// `is_whole` forces a full recomputation.
-    fn change(&mut self, picture: &Cache, pods: &BTreeSet<Key>, is_whole: bool) -> String {
+    fn change(&mut self, cache: &Cache, pods: &BTreeSet<Key>, is_whole: bool) -> String {
         if is_whole {
             self.rules = Rules::new(self.family);
         }
-        let mut wanted = self.rules.change(picture, pods);
+        let mut wanted = self.rules.change(cache, pods);
         if is_whole {
             for gone in self.state.keys() {
                 wanted.entry(gone.clone()).or_default();

@@ -102,22 +102,22 @@ impl Rules {
 
     /// Returns the new fragments for the changed pods and everything that depends on them. An empty fragment means removal. After
     /// a policy or namespace change, the caller must start over with a new `Rules`.
-    pub fn change(&mut self, picture: &Cache, pods: &BTreeSet<Key>) -> BTreeMap<Key, Fragment> {
+    pub fn change(&mut self, state: &Cache, pods: &BTreeSet<Key>) -> BTreeMap<Key, Fragment> {
         let (mut changes, mut parts) = (BTreeMap::new(), pods.clone());
         for key in pods {
-            let mut writer = Writer { cache: picture, family: self.family, sets: BTreeMap::new() };
+            let mut writer = Writer { cache: state, family: self.family, sets: BTreeMap::new() };
             changes.insert(key.clone(), writer.pod(key));
             let before = self.uses.remove(key).unwrap_or_default();
             for (name, members) in writer.sets.iter().filter(|(name, _)| !before.contains_key(*name)) {
                 if self.sets.acquire(name, members) {
                     changes.insert(of_set(name), members.definition(self.family));
-                    parts.extend(members.pods(picture, self.family));
+                    parts.extend(members.pods(state, self.family));
                 }
             }
             for (name, members) in before.iter().filter(|(name, _)| !writer.sets.contains_key(*name)) {
                 if self.sets.release(name, members) {
                     changes.insert(of_set(name), Fragment::default());
-                    parts.extend(members.pods(picture, self.family));
+                    parts.extend(members.pods(state, self.family));
                 }
             }
             if !writer.sets.is_empty() {
@@ -125,7 +125,7 @@ impl Rules {
             }
         }
         for key in parts {
-            let part = self.sets.part(picture, &key, self.family);
+            let part = self.sets.part(state, &key, self.family);
             // The `@` prefix cannot collide with a pod name.
             changes.insert((key.0, format!("@{}", key.1)), part);
         }

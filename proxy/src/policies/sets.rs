@@ -86,8 +86,8 @@ impl Members {
     }
 
     /// Returns the pods that contribute elements to the set.
-    pub fn pods<'a>(&'a self, picture: &'a Cache, family: Family) -> impl Iterator<Item = Key> + 'a {
-        let places = picture.namespaces().filter(move |place| self.come_from(place));
+    pub fn pods<'a>(&'a self, cache: &'a Cache, family: Family) -> impl Iterator<Item = Key> + 'a {
+        let places = cache.namespaces().filter(move |place| self.come_from(place));
         places.flat_map(move |place| {
             let meant =
                 place.pods.iter().filter(move |(_, known)| known.iter().any(|pod| !self.elements(pod, family).is_empty()));
@@ -129,12 +129,12 @@ impl Sets {
 
     /// Returns a pod's elements in all sets.
     #[must_use]
-    pub fn part(&self, picture: &Cache, key: &Key, family: Family) -> Fragment {
+    pub fn part(&self, cache: &Cache, key: &Key, family: Family) -> Fragment {
         let mut fragment = Fragment::default();
-        let Some(place) = picture.of(&key.0) else { return fragment };
+        let Some(place) = cache.of(&key.0) else { return fragment };
         let sets = [key.0.as_str(), ""].into_iter().filter_map(|home| self.0.get(home)).flatten();
         for (name, set) in sets.filter(|(_, set)| set.members.come_from(place)) {
-            for element in picture.pod(key).iter().flat_map(|pod| set.members.elements(pod, family)) {
+            for element in cache.pod(key).iter().flat_map(|pod| set.members.elements(pod, family)) {
                 fragment.element(name.clone(), element, None);
             }
         }

@@ -50,16 +50,16 @@ fn of_family(policies: &[Value], family: Family) -> BTreeMap<Key, Fragment> {
 
 fn cache_of(policies: &[Value], pods: &[Value]) -> Cache {
     let namespaces = ["shop", "else"].map(|name| json!({"metadata": {"name": name, "labels": {"name": name}}}));
-    let mut picture = Cache::new("a", read(policies), read(&namespaces));
+    let mut cache = Cache::new("a", read(policies), read(&namespaces));
     for pod in read::<Pod>(pods) {
-        picture.set_pod(&(pod.metadata.namespace.clone(), pod.metadata.name.clone()), vec![pod]);
+        cache.set_pod(&(pod.metadata.namespace.clone(), pod.metadata.name.clone()), vec![pod]);
     }
-    picture
+    cache
 }
 
 /// Computes all non-empty fragments from scratch.
-fn wanted(picture: &Cache, family: Family) -> BTreeMap<Key, Fragment> {
-    let all = Rules::new(family).change(picture, &picture.keys());
+fn wanted(cache: &Cache, family: Family) -> BTreeMap<Key, Fragment> {
+    let all = Rules::new(family).change(cache, &cache.keys());
     all.into_iter().filter(|(_, fragment)| !fragment.is_empty()).collect()
 }
 
@@ -210,12 +210,12 @@ fn node_local_dns_is_selected_by_the_kube_dns_labels() {
     let egress = json!([{"to": [to], "ports": [{"protocol": "UDP", "port": "dns"}]}]);
     let policies = [policy(json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": egress}))];
     let namespace = json!({"metadata": {"name": "kube-system"}});
-    let mut picture = Cache::new("a", read(&policies), read(&[namespace]));
+    let mut cache = Cache::new("a", read(&policies), read(&[namespace]));
     let names = Pod::cluster_dns(DNS);
     for pod in [names, serde_json::from_value(pod("shop", "web", "a", "10.244.0.2")).unwrap()] {
-        picture.set_pod(&(pod.metadata.namespace.clone(), pod.metadata.name.clone()), vec![Arc::new(pod)]);
+        cache.set_pod(&(pod.metadata.namespace.clone(), pod.metadata.name.clone()), vec![Arc::new(pod)]);
     }
-    let rules = rules_of(&wanted(&picture, Family::V4), "web");
+    let rules = rules_of(&wanted(&cache, Family::V4), "web");
     assert_eq!(rules, ["ip daddr [10.96.0.10] ip daddr . meta l4proto . th dport [10.96.0.10 . udp . 53] accept", "drop"]);
 }
 
@@ -359,8 +359,8 @@ fn kernel_accepts_every_kind_of_policy() {
     ]
     .iter()
     .map(|policies| {
-        let picture = cache_of(policies, &[pod("shop", "web", "a", "10.244.0.2"), pod("shop", "db", "a", "10.244.0.3")]);
-        tables.iter_mut().map(|table| table.change(&picture, &picture.keys(), true)).collect()
+        let cache = cache_of(policies, &[pod("shop", "web", "a", "10.244.0.2"), pod("shop", "db", "a", "10.244.0.3")]);
+        tables.iter_mut().map(|table| table.change(&cache, &cache.keys(), true)).collect()
     })
     .collect();
     let later: String = steps[1..].iter().map(|step| format!("nft -f - <<'END'\n{step}END\n")).collect();

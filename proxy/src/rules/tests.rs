@@ -291,7 +291,7 @@ fn connections_reach_the_expected_endpoints() {
         (json!({"clusterIP": "10.96.0.11", "nodePort": 30083}), json!([])),
         (json!({"clusterIP": "10.96.0.12", "ports": both}), here),
     ]);
-    let asked = [
+    let cases = [
         ("10.96.0.7:80:40", "10.244.0.2 10.244.0.3"),
         ("192.168.7.1:30080:40", "10.244.0.2 10.244.0.3"),
         ("10.96.0.8:80:20", "10.244.0.2"),
@@ -303,11 +303,11 @@ fn connections_reach_the_expected_endpoints() {
         // A port that a Service does not have.
         ("10.96.0.7:81:1", "refused"),
     ];
-    let all: Vec<&str> = asked.iter().map(|(asked, _)| *asked).chain(["10.96.0.9:80:20"]).collect();
+    let all: Vec<&str> = cases.iter().map(|(cases, _)| *cases).chain(["10.96.0.9:80:20"]).collect();
     let found = in_a_kernel(&script, &format!("{SERVERS} serve {}", all.join(" ")));
-    let of = |asked: &str| found.lines().find_map(|line| line.strip_prefix(asked)).unwrap().trim().to_owned();
-    for (asked, wanted) in asked {
-        assert_eq!(of(asked), wanted, "{asked}");
+    let of = |cases: &str| found.lines().find_map(|line| line.strip_prefix(cases)).unwrap().trim().to_owned();
+    for (cases, wanted) in cases {
+        assert_eq!(of(cases), wanted, "{cases}");
     }
     let kept = of("10.96.0.9:80:20");
     assert!(["10.244.0.2", "10.244.0.3"].contains(&kept.as_str()), "session affinity pins the client to one endpoint: {kept}");

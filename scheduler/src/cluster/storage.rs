@@ -76,12 +76,12 @@ impl Cluster {
             return;
         }
         let selected = self.selected.entry(claim.key()).or_default();
-        let is_news = selected.node != node;
-        if is_news {
+        let is_changed = selected.node != node;
+        if is_changed {
             *selected = Selected { node: node.to_owned(), users: BTreeSet::new() };
         }
         selected.users.insert(pod.metadata.uid.clone());
-        if is_news {
+        if is_changed {
             self.touch_storage();
         }
     }

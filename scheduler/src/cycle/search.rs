@@ -55,7 +55,7 @@ pub fn search<'a>(
     let names = pod.spec.node_affinity.names();
     let (candidates, left_out) = candidates(pod, nodes, names.as_ref(), start);
     let wanted = wanted(nodes.len());
-    let mut asked = FilterResults { fitting: Vec::with_capacity(wanted), refusals: Vec::new(), looked: 0 };
+    let mut results = FilterResults { fitting: Vec::with_capacity(wanted), refusals: Vec::new(), looked: 0 };
     let together = nodes.iter().any(|(_, info)| info.with_affinity > 0) || shape.subject.needs_global_state();
     if together {
         // Each node's result depends on the pods of all other nodes.
@@ -65,12 +65,12 @@ pub fn search<'a>(
     } else {
         // Evaluate nodes lazily, only until enough are feasible.
         for index in candidates.iter().copied() {
-            if asked.fitting.len() >= wanted {
+            if results.fitting.len() >= wanted {
                 break;
             }
             let (slot, info) = nodes[index];
             refresh(shape, slot, info, cluster)?;
-            asked.add(index, filter_with_nominated_pods(pod, &shape.subject, info, cluster, shape.local(slot), None));
+            results.add(index, filter_with_nominated_pods(pod, &shape.subject, info, cluster, shape.local(slot), None));
         }
     }
     let shape = &*shape;
@@ -78,14 +78,14 @@ pub fn search<'a>(
     if together {
         global = Global::of(&shape.subject, nodes.iter().map(|(slot, info)| (*info, shape.local(*slot))));
         for index in candidates {
-            if asked.fitting.len() >= wanted {
+            if results.fitting.len() >= wanted {
                 break;
             }
             let (slot, info) = nodes[index];
-            asked.add(index, filter_with_nominated_pods(pod, &shape.subject, info, cluster, shape.local(slot), Some(&global)));
+            results.add(index, filter_with_nominated_pods(pod, &shape.subject, info, cluster, shape.local(slot), Some(&global)));
         }
     }
-    let FilterResults { fitting, refusals, looked } = asked;
+    let FilterResults { fitting, refusals, looked } = results;
     Ok(Found { shape, fitting, refusals, left_out, evaluated: looked, global })
 }
 

@@ -163,9 +163,10 @@ fn node_selector_and_node_affinity_determine_the_node() {
     let fields = ["a", "b"].map(|name| json!({"key": "metadata.name", "operator": "In", "values": [name]}));
     let both = outcome(&all, &pod("p", json!({}), required(json!({"matchFields": fields}))));
     assert!(both.starts_with("0/2 nodes are available: pod affinity terms conflict."), "{both}");
-    let wish = json!({"weight": 1, "preference": {"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": ["b"]}]}});
-    let wish = json!({"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [wish]}}});
-    assert_eq!(outcome(&all, &pod("p", json!({}), wish)), "b");
+    let preference =
+        json!({"weight": 1, "preference": {"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": ["b"]}]}});
+    let preference = json!({"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [preference]}}});
+    assert_eq!(outcome(&all, &pod("p", json!({}), preference)), "b");
     let nowhere = outcome(&all, &pod("p", json!({}), json!({"nodeSelector": {"x": "y"}})));
     assert!(nowhere.contains("2 node(s) didn't match Pod's node affinity/selector"), "{nowhere}");
 }

@@ -42,13 +42,13 @@ pub(super) fn of(pod: &Pod, stock: &Inventory, chooser: &mut Chooser<'_>) -> Res
     for resource in resources {
         let Some(class) = stock.class_of(resource) else { continue };
         let (wanted, mappings) = requests(pod.extended.iter().filter(|request| request.resource == resource).collect());
-        let wish = ExactRequest {
+        let exact_request = ExactRequest {
             device_class_name: class.metadata.name.clone(),
             allocation_mode: "ExactCount".to_owned(),
             ..ExactRequest::default()
         };
-        let any = chooser.alternative(resource, resource.to_owned(), &wish)?;
-        let of = |(name, count)| Alternative { name, request: ExactRequest { count, ..wish.clone() }, ..any.clone() };
+        let any = chooser.alternative(resource, resource.to_owned(), &exact_request)?;
+        let of = |(name, count)| Alternative { name, request: ExactRequest { count, ..exact_request.clone() }, ..any.clone() };
         found.push(Extended { resource: resource.to_owned(), requests: wanted.into_iter().map(of).collect(), mappings });
     }
     Ok(found)
@@ -68,8 +68,8 @@ pub fn on(extended: &[Extended], node: &Node) -> Option<(Open, Vec<Mapping>)> {
 
 /// Returns the request names and counts for one resource, and the container mappings. Regular init containers reuse the devices
 /// of later containers, and share one extra request for any shortfall.
-fn requests(asked: Vec<&ExtendedRequest>) -> (Vec<(String, i64)>, Vec<Mapping>) {
-    let (passing, lasting): (Vec<&ExtendedRequest>, Vec<_>) = asked.into_iter().partition(|one| one.runs_to_completion);
+fn requests(requested: Vec<&ExtendedRequest>) -> (Vec<(String, i64)>, Vec<Mapping>) {
+    let (passing, lasting): (Vec<&ExtendedRequest>, Vec<_>) = requested.into_iter().partition(|one| one.runs_to_completion);
     let name = |one: &ExtendedRequest| format!("container-{}-request-{}", one.number, one.place);
     let mapping = |user: &ExtendedRequest, used: &ExtendedRequest| Mapping {
         container_name: user.container.clone(),
@@ -112,8 +112,8 @@ mod tests {
         };
         let (init, main): (Vec<_>, Vec<_>) = containers.iter().partition(|(name, _)| name.starts_with(['+', '-']));
         let list = |some: Vec<&(&str, i64)>| some.into_iter().map(container).collect::<Vec<_>>();
-        let asked = crate::model::extended::requests(&json!({"initContainers": list(init), "containers": list(main)}));
-        let (requests, mappings) = requests(asked.iter().collect());
+        let requested = crate::model::extended::requests(&json!({"initContainers": list(init), "containers": list(main)}));
+        let (requests, mappings) = requests(requested.iter().collect());
         let requests = requests.iter().map(|(name, count)| format!("{name}={count}"));
         let mappings = mappings.iter().map(|one| format!("{}:{}", one.container_name, one.request_name));
         let text = requests.chain(mappings).collect::<Vec<_>>().join(" ");

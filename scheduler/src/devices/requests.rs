@@ -121,7 +121,9 @@ impl DeviceRequests {
 
 /// Returns the minimum number of devices that satisfies a claim.
 fn least(claim: &ResourceClaim) -> usize {
-    let count = |wish: &ExactRequest| if wish.allocation_mode == "All" { 1 } else { usize::try_from(wish.count).unwrap_or(0) };
+    let count = |exact_request: &ExactRequest| {
+        if exact_request.allocation_mode == "All" { 1 } else { usize::try_from(exact_request.count).unwrap_or(0) }
+    };
     let requests = claim.spec.devices.requests.iter();
     let counts = requests.map(|request| request.exactly.iter().chain(&request.first_available).map(count).min().unwrap_or(0));
     counts.fold(0, usize::saturating_add)
@@ -142,13 +144,16 @@ impl Chooser<'_> {
         }
         let mut requests = Vec::new();
         for request in &claim.spec.devices.requests {
-            let exactly = request.exactly.iter().map(|wish| (request.name.clone(), wish));
-            let first = request.first_available.iter().map(|wish| (format!("{}/{}", request.name, wish.name), wish));
+            let exactly = request.exactly.iter().map(|exact_request| (request.name.clone(), exact_request));
+            let first = request
+                .first_available
+                .iter()
+                .map(|exact_request| (format!("{}/{}", request.name, exact_request.name), exact_request));
             let constraints = claim.spec.devices.constraints.iter().zip(0..);
-            let alternatives = exactly.chain(first).map(|(name, wish)| {
+            let alternatives = exactly.chain(first).map(|(name, exact_request)| {
                 let about = constraints.clone().filter(|(constraint, _)| is_meant(&constraint.requests, &name));
                 let constraints = about.fold(0_u64, |all, (_, bit)| all | 1_u64.wrapping_shl(bit));
-                self.alternative(&path, name, wish).map(|any| Alternative { constraints, ..any })
+                self.alternative(&path, name, exact_request).map(|any| Alternative { constraints, ..any })
             });
             requests.push(alternatives.collect::<Result<Vec<_>, _>>()?);
         }
@@ -156,30 +161,43 @@ impl Chooser<'_> {
     }
 
     /// Finds a request's candidate devices. A selector error for a device takes effect only if the search tries that device.
-    pub(super) fn alternative(&mut self, claim: &str, name: String, wish: &ExactRequest) -> Result<Alternative, String> {
-        let class = self.inventory.classes.get(&wish.device_class_name);
-        let class = class.ok_or_else(|| format!("request {name}: device class {} does not exist", wish.device_class_name))?;
+    pub(super) fn alternative(&mut self, claim: &str, name: String, exact_request: &ExactRequest) -> Result<Alternative, String> {
+        let class = self.inventory.classes.get(&exact_request.device_class_name);
+        let class =
+            class.ok_or_else(|| format!("request {name}: device class {} does not exist", exact_request.device_class_name))?;
         let expressions: Vec<String> =
-            class.spec.selectors.iter().chain(&wish.selectors).map(|expression| expression.text.clone()).collect();
-        let (offers, mistakes) = match self.inventory.chosen(&expressions) {
+            class.spec.selectors.iter().chain(&exact_request.selectors).map(|expression| expression.text.clone()).collect();
+        let (offers, errors) = match self.inventory.chosen(&expressions) {
             Some(offers) => (offers, SelectorErrors::new()),
             None => {
-                let (offers, mistakes) = self.choose(claim, class, wish)?;
-                if mistakes.is_empty() {
+                let (offers, errors) = self.choose(claim, class, exact_request)?;
+                if errors.is_empty() {
                     self.inventory.remember(expressions, Arc::clone(&offers));
                 }
-                (offers, mistakes)
+                (offers, errors)
             }
         };
         let class_config = class.spec.config.clone();
-        Ok(Alternative { name, request: wish.clone(), offers, selector_errors: Arc::new(mistakes), class_config, constraints: 0 })
+        Ok(Alternative {
+            name,
+            request: exact_request.clone(),
+            offers,
+            selector_errors: Arc::new(errors),
+            class_config,
+            constraints: 0,
+        })
     }
 
     /// Evaluates the class's and the request's selectors on each device. Returns the candidates and the evaluation errors.
-    fn choose(&mut self, claim: &str, class: &DeviceClass, wish: &ExactRequest) -> Result<(Arc<Choice>, SelectorErrors), String> {
+    fn choose(
+        &mut self,
+        claim: &str,
+        class: &DeviceClass,
+        request: &ExactRequest,
+    ) -> Result<(Arc<Choice>, SelectorErrors), String> {
         let of_class = class.spec.selectors.iter().enumerate().map(|one| ("class", class.metadata.name.as_str(), one));
-        let selectors = of_class.chain(wish.selectors.iter().enumerate().map(|one| ("claim", claim, one)));
-        let (mut chosen, mut mistakes) = (Vec::new(), SelectorErrors::new());
+        let selectors = of_class.chain(request.selectors.iter().enumerate().map(|one| ("claim", claim, one)));
+        let (mut chosen, mut errors) = (Vec::new(), SelectorErrors::new());
         for offer in self.offers {
             let device = offer.device().selectable(&offer.id.driver);
             let mut is_chosen = true;
@@ -190,10 +208,10 @@ impl Chooser<'_> {
                     return Err(format!("{TIMED_OUT}: use fewer or simpler selectors"));
                 }
                 is_chosen = answer.unwrap_or_else(|error| {
-                    mistakes.insert(offer.id.clone(), format!("{kind} {author}: selector #{number}: {error}"));
+                    errors.insert(offer.id.clone(), format!("{kind} {author}: selector #{number}: {error}"));
                     true
                 });
-                if !is_chosen || mistakes.contains_key(&offer.id) {
+                if !is_chosen || errors.contains_key(&offer.id) {
                     break;
                 }
             }
@@ -201,6 +219,6 @@ impl Chooser<'_> {
                 chosen.push(offer.clone());
             }
         }
-        Ok((Arc::new(Choice::new(chosen)), mistakes))
+        Ok((Arc::new(Choice::new(chosen)), errors))
     }
 }

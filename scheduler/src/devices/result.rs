@@ -128,9 +128,9 @@ fn rank(open: &Open, picks: &[Pick<'_>]) -> i64 {
 /// Builds `spec.devices.requests` for a generated claim.
 fn requests(open: &Open) -> Vec<Value> {
     let request = |alternative: &Alternative| {
-        let wish = &alternative.request;
+        let exact_request = &alternative.request;
         let exactly = json!({
-            "deviceClassName": wish.device_class_name, "allocationMode": wish.allocation_mode, "count": wish.count,
+            "deviceClassName": exact_request.device_class_name, "allocationMode": exact_request.allocation_mode, "count": exact_request.count,
         });
         json!({ "name": alternative.name, "exactly": exactly })
     };
@@ -152,13 +152,13 @@ fn allocation(claim: &ResourceClaim, picks: &[Pick<'_>], node: &str) -> Value {
     let result = |pick: &Pick<'_>| {
         let DeviceId { driver, pool, device } = &pick.offer.id;
         let mut result = json!({ "request": pick.alternative.name, "driver": driver, "pool": pool, "device": device });
-        let wish = &pick.alternative.request;
-        if let Some(shared) = wish.admin_access {
+        let exact_request = &pick.alternative.request;
+        if let Some(shared) = exact_request.admin_access {
             result["adminAccess"] = json!(shared);
         }
         // The device taint eviction controller reads the tolerations from the result.
-        if !wish.tolerations.is_empty() {
-            result["tolerations"] = json!(wish.tolerations);
+        if !exact_request.tolerations.is_empty() {
+            result["tolerations"] = json!(exact_request.tolerations);
         }
         let device = pick.offer.device();
         if !device.binding_conditions.is_empty() {

@@ -96,8 +96,8 @@ pub fn search<'a>(open: &'a [Open], left: &'a Availability, node: &'a Node) -> R
     if let Some(unknown) = unknown(open, &flawed) {
         return Err(Failure::Here(unknown));
     }
-    if let Some(mistake) = all_mode_selector_error(open, node) {
-        return Err(Failure::Everywhere(mistake.to_owned()));
+    if let Some(error) = all_mode_selector_error(open, node) {
+        return Err(Failure::Everywhere(error.to_owned()));
     }
     let (taken, spent, dead_ends) = (HashSet::new(), HashMap::new(), HashSet::new());
     let mut search = Search { open, left, node, flawed, taken, spent, picks: Vec::new(), tries: 0, dead_ends, ended: None };
@@ -140,9 +140,9 @@ fn unknown(open: &[Open], flawed: &[(&UnusablePool, PoolProblem)]) -> Option<Str
 }
 
 /// Whether a request tolerates a device's taints.
-fn tolerates(wish: &ExactRequest, taints: &[Taint]) -> bool {
+fn tolerates(request: &ExactRequest, taints: &[Taint]) -> bool {
     let matters = |taint: &&Taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
-    taints.iter().filter(matters).all(|taint| wish.tolerations.iter().any(|toleration| toleration.tolerates(taint)))
+    taints.iter().filter(matters).all(|taint| request.tolerations.iter().any(|toleration| toleration.tolerates(taint)))
 }
 
 /// Whether `requests` covers a request, directly or through its parent's name. An empty list covers all.
@@ -166,18 +166,18 @@ impl<'a> Search<'a> {
         }
         for alternative in alternatives {
             let (name, labels) = (&self.node.metadata.name, &self.node.metadata.labels);
-            let wish = &alternative.request;
+            let exact_request = &alternative.request;
             let is_offered = |offer: &&Offer| !self.flawed.iter().any(|(pool, _)| pool.has(&offer.id));
             let mut usable: Vec<&'a Offer> = alternative.offers.reached_from(name, labels);
             usable.retain(is_offered);
-            let tolerated = |offer: &&Offer| tolerates(wish, &offer.device().taints);
-            let count = if wish.allocation_mode == "All" {
+            let tolerated = |offer: &&Offer| tolerates(exact_request, &offer.device().taints);
+            let count = if exact_request.allocation_mode == "All" {
                 // `All` fails if a matching device is allocated to another claim or has an untolerated taint.
-                usable.retain(|offer| self.share(wish, offer).is_some());
+                usable.retain(|offer| self.share(exact_request, offer).is_some());
                 if usable.iter().all(tolerated) { usable.len() } else { 0 }
             } else {
                 usable.retain(tolerated);
-                usize::try_from(wish.count).unwrap_or(0)
+                usize::try_from(exact_request.count).unwrap_or(0)
             };
             let others = self.picks.iter().filter(|pick| pick.claim == claim).count();
             let is_possible = count > 0 && others.saturating_add(count) <= DEVICES_MAX;
@@ -236,16 +236,16 @@ impl<'a> Search<'a> {
     /// Counts an attempt and returns whether to abort: the limit is exceeded, or a selector failed for this device.
     fn ends_at(&mut self, alternative: &'a Alternative, offer: &Offer) -> bool {
         self.tries += 1;
-        let is_asked_about = || alternative.request.admin_access == Some(true) || !self.is_taken(offer);
-        let mistake = || alternative.selector_errors.get(&offer.id).filter(|_| is_asked_about()).map(String::as_str);
+        let is_candidate = || alternative.request.admin_access == Some(true) || !self.is_taken(offer);
+        let error = || alternative.selector_errors.get(&offer.id).filter(|_| is_candidate()).map(String::as_str);
         let late = (self.tries > TRIES_MAX).then_some(TIMED_OUT);
-        self.ended = self.ended.or(late).or_else(mistake);
+        self.ended = self.ended.or(late).or_else(error);
         self.ended.is_some()
     }
 
     fn take(&mut self, claim: usize, alternative: &'a Alternative, offer: &'a Offer) -> bool {
-        let (wish, device) = (&alternative.request, offer.device());
-        let Some(share) = self.share(wish, offer) else { return false };
+        let (exact_request, device) = (&alternative.request, offer.device());
+        let Some(share) = self.share(exact_request, offer) else { return false };
         let pick = Pick { claim, alternative, offer, share: device.is_shared().then_some(share) };
         // Admin access ignores other allocations, but a claim still gets each device only once.
         let is_seen =
@@ -296,12 +296,12 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the capacity that a request would consume, or `None` if the device cannot provide it.
-    fn share(&self, wish: &ExactRequest, offer: &Offer) -> Option<Amounts> {
+    fn share(&self, request: &ExactRequest, offer: &Offer) -> Option<Amounts> {
         let device = offer.device();
-        if !device.is_shared() && wish.capacity.requests.is_empty() {
+        if !device.is_shared() && request.capacity.requests.is_empty() {
             return Some(Amounts::new());
         }
-        let share = capacity::taken(device, wish)?;
+        let share = capacity::taken(device, request)?;
         let others = self.picks.iter().filter(|pick| pick.offer.id == offer.id).filter_map(|pick| pick.share.as_ref());
         let others: Vec<&Amounts> = others.chain(self.left.shared.get(&offer.id)).collect();
         let fits = |(name, amount): (&String, &_)| {

@@ -99,8 +99,8 @@ async fn make(client: &Client, pod: &Pod, made: &Made, user: &Value) -> Result<R
     });
     let claim: Value = client.create(RESOURCE_CLAIMS, &meta.namespace, &body).await?;
     let claim = write_allocation(client, &claim, &made.allocation, user).await?;
-    let told = json!({ "resourceClaimName": claim.metadata.name, "requestMappings": made.mappings });
-    set_extended_claim_status(client, pod, &told).await?;
+    let claim_status = json!({ "resourceClaimName": claim.metadata.name, "requestMappings": made.mappings });
+    set_extended_claim_status(client, pod, &claim_status).await?;
     Ok(claim)
 }
 

@@ -25,14 +25,14 @@ pub struct Inbox<T> {
 impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
     /// Starts a reflector that signals `notify` on every change.
     pub fn open(client: &Client, key: ResourceKey, notify: &Arc<Notify>, cancel: &CancellationToken) -> Self {
-        let news: Arc<Mutex<HashMap<ObjectKey, Option<Arc<T>>>>> = Arc::default();
-        let (inbox, notify) = (Arc::clone(&news), Arc::clone(notify));
+        let changes: Arc<Mutex<HashMap<ObjectKey, Option<Arc<T>>>>> = Arc::default();
+        let (inbox, notify) = (Arc::clone(&changes), Arc::clone(notify));
         let on_change = move |change: &Change<T>| {
             inbox.lock().insert(change.key.clone(), change.new.clone());
             notify.notify_one();
         };
         let reflector = Reflector::start(client.clone(), key, ReflectorOptions::default(), on_change, cancel.clone());
-        Self { pending: news, reflector }
+        Self { pending: changes, reflector }
     }
 
     /// Drains the pending changes. `None` marks a deletion.
@@ -42,9 +42,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
 
     /// Applies the pending changes to `table`. Returns whether there were any.
     pub fn apply_to<K: Ord>(&self, table: &mut BTreeMap<K, Arc<T>>, name: impl Fn(ObjectKey) -> K) -> bool {
-        let news = self.take();
-        let any = !news.is_empty();
-        for (key, object) in news {
+        let changes = self.take();
+        let any = !changes.is_empty();
+        for (key, object) in changes {
             match object {
                 Some(object) => table.insert(name(key), object),
                 None => table.remove(&name(key)),

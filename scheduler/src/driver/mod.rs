@@ -107,8 +107,8 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
             while let Ok(ended) = endings.try_recv() {
                 driver.end(&ended, now);
             }
-            while let Some(told) = driver.report_tasks.try_join_next() {
-                driver.on_report_done(told, now);
+            while let Some(result) = driver.report_tasks.try_join_next() {
+                driver.on_report_done(result, now);
             }
             driver.queue.flush_unschedulable(now);
             driver.cluster.reorder();
@@ -126,7 +126,7 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
             tokio::select! {
                 () = changed.notified() => {}
                 Some(ended) = endings.recv() => driver.end(&ended, Instant::now()),
-                Some(told) = driver.report_tasks.join_next() => driver.on_report_done(told, Instant::now()),
+                Some(result) = driver.report_tasks.join_next() => driver.on_report_done(result, Instant::now()),
                 () = tokio::time::sleep(wait.max(Duration::from_millis(1))) => {}
             }
         }
@@ -426,8 +426,8 @@ impl Driver {
 
     /// Handles a finished report task. If an eviction failed, requeues the preemptor, which would otherwise keep waiting for the
     /// victim to terminate.
-    fn on_report_done(&mut self, told: Result<Option<String>, JoinError>, now: Instant) {
-        if let Ok(Some(uid)) = told {
+    fn on_report_done(&mut self, result: Result<Option<String>, JoinError>, now: Instant) {
+        if let Ok(Some(uid)) = result {
             self.queue.retry(&uid, now);
         }
     }

@@ -49,8 +49,8 @@ pub fn pod_event(pod: &Pod, type_: EventType, (reason, action): (&'static str, &
 
 /// Builds the `Preempted` event for a victim.
 pub fn preempted(victim: &Pod, preemptor: &Pod, note: &str) -> SeriesEvent {
-    let told = pod_event(victim, EventType::Normal, ("Preempted", "Preempting"), note);
-    SeriesEvent { by: preemptor.scheduler().to_owned(), related: Some(reference(preemptor)), ..told }
+    let event = pod_event(victim, EventType::Normal, ("Preempted", "Preempting"), note);
+    SeriesEvent { by: preemptor.scheduler().to_owned(), related: Some(reference(preemptor)), ..event }
 }
 
 fn time(now: Timestamp) -> String {
@@ -61,11 +61,11 @@ fn time(now: Timestamp) -> String {
 /// `Some(None)` clears it and `None` keeps it.
 #[must_use]
 pub fn unschedulable(pod: &Pod, message: &str, nominated: Option<Option<&str>>, now: Timestamp) -> Option<Value> {
-    let told = pod.condition("PodScheduled").is_some_and(|condition| {
+    let is_reported = pod.condition("PodScheduled").is_some_and(|condition| {
         condition.status == "False" && condition.reason == "Unschedulable" && condition.message == message
     });
     let nominated = nominated.filter(|node| node.unwrap_or_default() != pod.status.nominated_node_name);
-    if told && nominated.is_none() {
+    if is_reported && nominated.is_none() {
         return None;
     }
     Some(unscheduled(pod, "Unschedulable", message, nominated, now))
@@ -193,17 +193,17 @@ mod tests {
         let patch = unschedulable(&fresh, "no", Some(Some("n")), Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(patch["status"]["conditions"][0]["lastTransitionTime"], "1970-01-01T00:00:00Z");
         assert_eq!(patch["status"]["nominatedNodeName"], "n");
-        let mut told = (*fresh).clone();
-        told.status.conditions = serde_json::from_value(json!([{
+        let mut updated = (*fresh).clone();
+        updated.status.conditions = serde_json::from_value(json!([{
             "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "no", "lastTransitionTime": "then",
         }]))
         .unwrap();
-        assert_eq!(unschedulable(&told, "no", None, Timestamp::UNIX_EPOCH), None);
-        assert_eq!(unschedulable(&told, "no", Some(None), Timestamp::UNIX_EPOCH), None);
-        let other = unschedulable(&told, "other", None, Timestamp::UNIX_EPOCH).unwrap();
+        assert_eq!(unschedulable(&updated, "no", None, Timestamp::UNIX_EPOCH), None);
+        assert_eq!(unschedulable(&updated, "no", Some(None), Timestamp::UNIX_EPOCH), None);
+        let other = unschedulable(&updated, "other", None, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(other["status"]["conditions"][0]["lastTransitionTime"], "then");
-        told.status.nominated_node_name = "n".into();
-        let taken_back = unschedulable(&told, "no", Some(None), Timestamp::UNIX_EPOCH).unwrap();
+        updated.status.nominated_node_name = "n".into();
+        let taken_back = unschedulable(&updated, "no", Some(None), Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(taken_back["status"].get("nominatedNodeName"), Some(&Value::Null));
     }
 }

@@ -74,8 +74,11 @@ async fn pod_waiting_for_a_volume_is_preempted_without_deletion() {
     assert!(ended.failed && ended.pod.metadata.name == "waits");
     driver.end(&ended, Instant::now());
     assert_eq!(driver.cluster.place_of("waits"), None, "the preempted pod is removed from its node in the cache");
-    let told = api.requests.lock().clone();
-    assert!(!told.iter().any(|(path, _)| path.ends_with("/pods/waits")), "the preempted pod must not be deleted: {told:?}");
+    let recorded = api.requests.lock().clone();
+    assert!(
+        !recorded.iter().any(|(path, _)| path.ends_with("/pods/waits")),
+        "the preempted pod must not be deleted: {recorded:?}"
+    );
     cancel.cancel();
 }
 
@@ -123,9 +126,9 @@ async fn pods_waiting_for_volumes_do_not_block_other_bindings() {
         1,
         "the pods with volumes are not bound yet"
     );
-    let is_told =
+    let body =
         |(path, told): &(String, Value)| path.ends_with("/pods/waits-0/status") && told["status"]["nominatedNodeName"] == "a";
-    assert!(api.requests.lock().iter().any(is_told), "the cluster autoscaler needs nominatedNodeName");
+    assert!(api.requests.lock().iter().any(body), "the cluster autoscaler needs nominatedNodeName");
     cancel.cancel();
 }
 
@@ -148,19 +151,19 @@ async fn device_selector_error_is_reported_as_scheduler_error() {
     driver.cluster.touch();
     let claims = json!([{"name": "c", "resourceClaimName": "c"}]);
     driver.queue.set(&pod("p", json!({}), json!({"resourceClaims": claims})), Instant::now());
-    let told = || {
-        let told = api.requests.lock();
-        let status = told.iter().find(|(path, _)| path.ends_with("/pods/p/status"));
+    let recorded = || {
+        let recorded = api.requests.lock();
+        let status = recorded.iter().find(|(path, _)| path.ends_with("/pods/p/status"));
         status.map(|(_, patch)| patch["status"]["conditions"][0]["reason"].clone())
     };
     let work = async {
         while driver.batch(&cancel).await {}
-        while told().is_none() {
+        while recorded().is_none() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     assert!(tokio::time::timeout(Duration::from_secs(1), work).await.is_ok(), "the pod's status was not updated");
-    assert_eq!(told(), Some(json!("SchedulerError")));
+    assert_eq!(recorded(), Some(json!("SchedulerError")));
     cancel.cancel();
 }
 
@@ -202,8 +205,8 @@ async fn status_after_failed_provisioning(api: &Echo, client: Client) -> Value {
     };
     assert!(attempt.run().await.is_err());
     cancel.cancel();
-    let told = api.requests.lock().clone();
-    let (_, patch) = told.iter().rfind(|(path, _)| path.ends_with("/pods/p/status")).unwrap();
+    let recorded = api.requests.lock().clone();
+    let (_, patch) = recorded.iter().rfind(|(path, _)| path.ends_with("/pods/p/status")).unwrap();
     patch["status"].clone()
 }
 
@@ -306,9 +309,9 @@ async fn preemptor_is_retried_if_eviction_fails() {
         driver.cluster.place(pod("low", json!({"cpu": "1"}), json!({})), "a");
         driver.queue.set(&pod("urgent", json!({"cpu": "1"}), json!({"priority": 10})), Instant::now());
         while driver.batch(&cancel).await {}
-        let told = driver.report_tasks.join_next().await.unwrap();
+        let result = driver.report_tasks.join_next().await.unwrap();
         let now = Instant::now();
-        driver.on_report_done(told, now);
+        driver.on_report_done(result, now);
         assert_eq!(driver.queue.pop(now + Duration::from_secs(60)).is_some(), is_tried);
         cancel.cancel();
     }
@@ -335,10 +338,10 @@ async fn failed_device_binding_deallocates_claims_without_other_consumers() {
         let (api, client) = echo(claim.clone());
         let failed = claims::ready(&client, &asking, &[Arc::new(serde_json::from_value(claim).unwrap())]).await;
         assert!(matches!(failed, Err(BindError::Preparation(_))));
-        let told = api.requests.lock().clone();
-        let paths: Vec<_> = told.iter().map(|(path, _)| path.rsplit('/').nth(1).unwrap()).collect();
+        let recorded = api.requests.lock().clone();
+        let paths: Vec<_> = recorded.iter().map(|(path, _)| path.rsplit('/').nth(1).unwrap()).collect();
         assert_eq!(paths, ["c", "other"], "all of the pod's claims are released, so that none pins it to the node");
-        assert_eq!(told[0].1, json!({"metadata": {"resourceVersion": "7"}, "status": left}));
+        assert_eq!(recorded[0].1, json!({"metadata": {"resourceVersion": "7"}, "status": left}));
     }
 }
 
@@ -395,15 +398,15 @@ async fn repeated_failed_scheduling_events_form_a_series() {
         let why = ("FailedScheduling", "Scheduling");
         recorder.record(report::pod_event(&pod("p", json!({}), json!({})), EventType::Warning, why, &"é".repeat(1000)));
     }
-    let all_are_told = async {
+    let all_reported = async {
         while api.requests.lock().len() < 2 {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), all_are_told).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(30), all_reported).await.unwrap();
     cancel.cancel();
-    let told = api.requests.lock().clone();
-    let ((path, event), (repeated, series)) = (&told[0], &told[1]);
+    let recorded = api.requests.lock().clone();
+    let ((path, event), (repeated, series)) = (&recorded[0], &recorded[1]);
     assert!(path.starts_with("/apis/events.k8s.io/v1/namespaces/") && path.ends_with("/events"), "{path}");
     assert_eq!((&event["reportingController"], &event["action"]), (&json!("default-scheduler"), &json!("Scheduling")));
     assert_eq!(event["reportingInstance"], "default-scheduler-server-1");

@@ -144,7 +144,7 @@ impl SpreadConstraint {
 
     /// Returns the default constraints for pods that have none: spread over hosts, and more loosely over zones.
     pub fn system_defaults(selector: &LabelSelector) -> Vec<Self> {
-        let wish = |topology_key: &str, max_skew| Self {
+        let constraint = |topology_key: &str, max_skew| Self {
             max_skew,
             topology_key: topology_key.to_owned(),
             soft: true,
@@ -153,7 +153,7 @@ impl SpreadConstraint {
             honors_affinity: true,
             honors_taints: false,
         };
-        vec![wish(HOSTNAME, 3), wish(ZONE, 5)]
+        vec![constraint(HOSTNAME, 3), constraint(ZONE, 5)]
     }
 
     /// Whether a node is eligible under the constraint's affinity and taint policies.

@@ -66,10 +66,10 @@ pub fn settle(spec: &mut Value, whole: Option<Texts>, containers: &[ContainerSta
 /// Applies the rule of `settle` to the explicit requests of one pod or container.
 fn count(asking: &mut Value, taken: Option<&Amounts>, is_infeasible: bool) {
     let Some(taken) = taken else { return };
-    for (name, asked) in asking.pointer_mut("/resources/requests").and_then(Value::as_object_mut).into_iter().flatten() {
+    for (name, requested) in asking.pointer_mut("/resources/requests").and_then(Value::as_object_mut).into_iter().flatten() {
         let taken = taken.get(name).copied().unwrap_or_default();
-        if is_infeasible || asked.as_str().is_some_and(|asked| taken > read(asked)) {
-            *asked = json!(taken.to_string());
+        if is_infeasible || requested.as_str().is_some_and(|requested| taken > read(requested)) {
+            *requested = json!(taken.to_string());
         }
     }
 }
@@ -81,8 +81,8 @@ mod tests {
     use crate::model::Pod;
 
     /// The effective CPU request, in millicores, of a pod with the given desired, allocated and actual values.
-    fn counted(asked: &str, given: &str, has: &str, reason: &str, kind: &str) -> i64 {
-        let container = json!({"name": "c", "restartPolicy": "Always", "resources": {"requests": {"cpu": asked}}});
+    fn counted(requested: &str, given: &str, has: &str, reason: &str, kind: &str) -> i64 {
+        let container = json!({"name": "c", "restartPolicy": "Always", "resources": {"requests": {"cpu": requested}}});
         let status = json!({"name": "c", "allocatedResources": {"cpu": given}, "resources": {"requests": {"cpu": has}}});
         let mut pod = json!({
             "metadata": {"name": "p"}, "spec": {kind: [container]},
@@ -112,10 +112,10 @@ mod tests {
 
     #[test]
     fn pod_level_allocation_counts_overhead_once() {
-        let counted = |asked: &str, reason: &str| {
+        let counted = |requested: &str, reason: &str| {
             let pod = json!({
                 "metadata": {"name": "p"},
-                "spec": {"containers": [{"name": "c"}], "overhead": {"cpu": "100m"}, "resources": {"requests": {"cpu": asked}}},
+                "spec": {"containers": [{"name": "c"}], "overhead": {"cpu": "100m"}, "resources": {"requests": {"cpu": requested}}},
                 "status": {"allocatedResources": {"cpu": "2100m"}, "conditions": [{"type": "PodResizePending", "reason": reason}]},
             });
             serde_json::from_value::<Pod>(pod).unwrap().spec.requests.milli_cpu

@@ -249,12 +249,12 @@ impl From<Value> for Attachment {
 #[serde(from = "Value")]
 pub struct CsiDriver {
     /// `spec.storageCapacity`: whether the driver publishes its capacity and the scheduler must respect it.
-    pub tells_capacity: bool,
+    pub reports_capacity: bool,
 }
 
 impl From<Value> for CsiDriver {
     fn from(value: Value) -> Self {
-        Self { tells_capacity: value.pointer("/spec/storageCapacity").and_then(Value::as_bool).unwrap_or_default() }
+        Self { reports_capacity: value.pointer("/spec/storageCapacity").and_then(Value::as_bool).unwrap_or_default() }
     }
 }
 

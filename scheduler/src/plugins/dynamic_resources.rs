@@ -199,8 +199,8 @@ pub(crate) mod tests {
         let (_, plan) = decide(&all, &["c"]).unwrap();
         let allocation = &plan.allocate[0].2["devices"];
         assert_eq!(allocation["results"][0]["request"], "r/few");
-        let told: Vec<_> = allocation["config"].as_array().unwrap().iter().map(|entry| entry["requests"][0].clone()).collect();
-        assert_eq!(told, ["r/few", "r/few"], "what others would have been told is left out");
+        let configs: Vec<_> = allocation["config"].as_array().unwrap().iter().map(|entry| entry["requests"][0].clone()).collect();
+        assert_eq!(configs, ["r/few", "r/few"], "what others would have been told is left out");
 
         let pool = json!({"name": "a", "generation": 2, "resourceSliceCount": 1});
         let more = json!([{"name": "0"}, {"name": "1"}, {"name": "2"}]);
@@ -211,9 +211,9 @@ pub(crate) mod tests {
     #[test]
     fn allocation_mode_all_allocates_every_device_or_fails() {
         let mut all = gpus(2);
-        let mut wish = exact_request(1, "");
-        wish["allocationMode"] = json!("All");
-        claim(&mut all, "c", &json!({"requests": [{"name": "r", "exactly": wish}]}), &json!({}));
+        let mut request = exact_request(1, "");
+        request["allocationMode"] = json!("All");
+        claim(&mut all, "c", &json!({"requests": [{"name": "r", "exactly": request}]}), &json!({}));
         assert!(outcome(&all, &["c"]).ends_with(" 0+1"));
         let mut tell = |slices: i64, devices: Value, wanted: &str| {
             for name in ["a", "b"] {
@@ -271,9 +271,9 @@ pub(crate) mod tests {
         let spec = json!({"driver": DRIVER, "pool": pool, "nodeName": "a", "devices": [device], "sharedCounters": slots});
         slice(&mut all, "new", &spec);
         let part = |count: i64, memory: &str| {
-            let mut wish = exact_request(count, "device.allowMultipleAllocations");
-            wish["capacity"] = json!({"requests": {"memory": memory}});
-            json!({"requests": [{"name": "r", "exactly": wish}]})
+            let mut request = exact_request(count, "device.allowMultipleAllocations");
+            request["capacity"] = json!({"requests": {"memory": memory}});
+            json!({"requests": [{"name": "r", "exactly": request}]})
         };
         claim(&mut all, "c", &part(2, "2Gi"), &json!({}));
         let (node, plan) = decide(&all, &["c"]).unwrap();
@@ -407,9 +407,9 @@ pub(crate) mod tests {
         let mut all = gpus(10);
         let costly = "[1, 2, 3, 4, 5, 6, 7, 8, 9].all(a, [1, 2, 3, 4, 5, 6, 7, 8, 9].all(b, \
                       [1, 2, 3, 4, 5, 6, 7, 8, 9].all(c, [1, 2, 3, 4, 5, 6, 7, 8, 9].all(d, a + b + c + d > 0))))";
-        let mut wish = exact_request(1, costly);
-        wish["selectors"] = json!(vec![wish["selectors"][0].clone(); 32]);
-        let requests: Vec<Value> = (0..32).map(|number| json!({"name": format!("r{number}"), "exactly": wish})).collect();
+        let mut request = exact_request(1, costly);
+        request["selectors"] = json!(vec![request["selectors"][0].clone(); 32]);
+        let requests: Vec<Value> = (0..32).map(|number| json!({"name": format!("r{number}"), "exactly": request})).collect();
         claim(&mut all, "c", &json!({"requests": requests}), &json!({}));
         let message = outcome(&all, &["c"]);
         assert!(message.contains("timed out trying to allocate devices"), "{message}");

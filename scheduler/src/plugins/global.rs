@@ -97,7 +97,8 @@ impl<'a> Global<'a> {
                 *sums.entry(value).or_default() += sign * count;
             }
         }
-        for (sums, own) in [(&mut self.existing_anti_affinity, &local.kept_out), (&mut self.affinity_weights, &local.wishes)] {
+        for (sums, own) in [(&mut self.existing_anti_affinity, &local.kept_out), (&mut self.affinity_weights, &local.preferences)]
+        {
             for (key, amount) in own {
                 if let Some(value) = value(key) {
                     *sums.entry(key.as_str()).or_default().entry(value).or_default() += sign * amount;

@@ -45,10 +45,10 @@ pub fn count_matches(pod: &Pod, info: &NodeInfo, cluster: &Cluster, local: &mut 
                 *count += i64::from(meets(term, other));
             }
             for (weight, term) in near.preferred.iter().filter(|(_, term)| meets(term, other)) {
-                add(&mut local.wishes, &term.topology_key, *weight);
+                add(&mut local.preferences, &term.topology_key, *weight);
             }
             for (weight, term) in away.preferred.iter().filter(|(_, term)| meets(term, other)) {
-                add(&mut local.wishes, &term.topology_key, -weight);
+                add(&mut local.preferences, &term.topology_key, -weight);
             }
         }
         if other.has_pod_affinity() {
@@ -57,13 +57,13 @@ pub fn count_matches(pod: &Pod, info: &NodeInfo, cluster: &Cluster, local: &mut 
                 add(&mut local.kept_out, &term.topology_key, 1);
             }
             for term in near.required.iter().filter(|term| meets(term, pod)) {
-                add(&mut local.wishes, &term.topology_key, REQUIRED_WEIGHT);
+                add(&mut local.preferences, &term.topology_key, REQUIRED_WEIGHT);
             }
             for (weight, term) in near.preferred.iter().filter(|(_, term)| meets(term, pod)) {
-                add(&mut local.wishes, &term.topology_key, *weight);
+                add(&mut local.preferences, &term.topology_key, *weight);
             }
             for (weight, term) in away.preferred.iter().filter(|(_, term)| meets(term, pod)) {
-                add(&mut local.wishes, &term.topology_key, -weight);
+                add(&mut local.preferences, &term.topology_key, -weight);
             }
         }
     }

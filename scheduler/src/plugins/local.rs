@@ -84,7 +84,7 @@ pub struct Local {
     /// Number of existing pods' required anti-affinity terms that match the incoming pod, by topology key.
     pub kept_out: Vec<(String, i64)>,
     /// Summed weights of the matching inter-pod affinity terms, by topology key.
-    pub wishes: Vec<(String, i64)>,
+    pub preferences: Vec<(String, i64)>,
     /// Number of uses of the pod's `ReadWriteOncePod` claims on this node.
     pub exclusive: i64,
 }

@@ -28,8 +28,8 @@ pub fn soft_constraints(pod: &Pod, cluster: &Cluster) -> (Vec<SpreadConstraint>,
         return (pod.spec.spread.iter().filter(|constraint| constraint.soft).cloned().collect(), true);
     }
     let selector = default_selector(pod, cluster);
-    let wishes = if selector.is_empty() { Vec::new() } else { SpreadConstraint::system_defaults(&selector) };
-    (wishes, false)
+    let constraints = if selector.is_empty() { Vec::new() } else { SpreadConstraint::system_defaults(&selector) };
+    (constraints, false)
 }
 
 /// The selector for the default constraints: the combined selectors of the pod's Services and its controller.

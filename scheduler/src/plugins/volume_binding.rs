@@ -168,7 +168,7 @@ fn why_not_made(claim: &Claim, info: &NodeInfo, cluster: &Cluster) -> Option<&'s
     let class = cluster.classes.get(&claim.class);
     let class = class.filter(|class| !matches!(class.provisioner.as_str(), "" | NO_PROVISIONER) && class.allows(labels));
     let Some(class) = class else { return Some(NONE_FREE) };
-    let asks = cluster.drivers.get(&class.provisioner).is_some_and(|driver| driver.tells_capacity);
+    let asks = cluster.drivers.get(&class.provisioner).is_some_and(|driver| driver.reports_capacity);
     let has_room = || cluster.capacities.values().any(|capacity| capacity.has_capacity(&claim.class, claim.size, labels));
     (asks && !has_room()).then_some("node(s) did not have enough free storage")
 }
@@ -290,7 +290,7 @@ mod tests {
     fn provisioning_respects_csi_storage_capacity() {
         let mut all = storage();
         claim(&mut all, "m", "made", &json!({}));
-        let driver = |tells: bool| Arc::new(CsiDriver { tells_capacity: tells });
+        let driver = |tells: bool| Arc::new(CsiDriver { reports_capacity: tells });
         all.drivers.insert("example.org/disk".into(), driver(false));
         check(&all, &["m"], "b [] [\"m\"]");
         all.drivers.insert("example.org/disk".into(), driver(true));

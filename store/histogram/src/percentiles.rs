@@ -63,9 +63,9 @@ mod tests {
         histogram.record_n(1, 900);
         histogram.record_n(100, 99);
         histogram.record(u64::MAX);
-        let told = histogram.percentile_stats();
-        assert_eq!((told.samples, told.p0_1, told.p50, told.p90), (1000, 1, 1, 1));
-        assert_eq!((told.p99, told.p99_9), (64, 64));
+        let stats = histogram.percentile_stats();
+        assert_eq!((stats.samples, stats.p0_1, stats.p50, stats.p90), (1000, 1, 1, 1));
+        assert_eq!((stats.p99, stats.p99_9), (64, 64));
         assert_eq!(Histogram::<()>::new().percentile_stats().p99, 0);
     }
 }

@@ -309,8 +309,8 @@ mod tests {
 
     #[test]
     fn jwt_carries_user_revision_and_expiry() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
         std::fs::write(&path, "a secret").unwrap();
         let tokens = Tokens::new(&format!("jwt,sign-method=HS256,priv-key={},ttl=10m", path.display()), TTL).unwrap();
         let far_ahead = 40_000_000_000;
@@ -326,9 +326,9 @@ mod tests {
 
     #[test]
     fn public_key_is_optional_but_must_match_private_key() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let file = |name: &str, pem: String| {
-            let path = folder.path().join(name);
+            let path = directory.path().join(name);
             std::fs::write(&path, pem).unwrap();
             path.display().to_string()
         };
@@ -353,8 +353,8 @@ mod tests {
 
     #[test]
     fn hmac_rejects_empty_secret_and_public_key() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
         for (option, content) in [("priv-key", ""), ("pub-key", "a public key")] {
             std::fs::write(&path, content).unwrap();
             assert!(Tokens::new(&format!("jwt,sign-method=HS256,{option}={}", path.display()), TTL).is_err(), "{option}");

@@ -100,9 +100,9 @@ fn of(state: &State, revision: i64) -> Result<Hashed, Error> {
 
 fn hash(state: &State, database: &Database, revision: i64, compacted: i64) -> Result<u32, BackupError> {
     // Dropped after the file is closed: some file systems cannot remove a directory while one of its files is open.
-    let folder = state.outgoing();
-    std::fs::create_dir(folder.path())?;
-    let file = File::options().read(true).write(true).create_new(true).open(folder.path().join("sorted"))?;
+    let directory = state.outgoing();
+    std::fs::create_dir(directory.path())?;
+    let file = File::options().read(true).write(true).create_new(true).open(directory.path().join("sorted"))?;
     let (sorted, is_anything_there) = sort(database, file, revision, compacted)?;
     let mut hash = Crc32c::default();
     hash.add(schema::KEYS.as_bytes());

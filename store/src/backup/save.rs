@@ -85,10 +85,10 @@ impl Client {
 fn keep(partial: &Path, file: &Path) -> Result<(), BackupError> {
     super::check_hash(&mut File::open(partial)?)?;
     std::fs::rename(partial, file)?;
-    let Some(folder) = crate::directory::above(file) else { return Ok(()) };
+    let Some(dir) = crate::directory::above(file) else { return Ok(()) };
     // Tolerate write-only directories and file systems that cannot sync directories.
     let cannot = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::Unsupported];
-    match File::open(folder).and_then(|folder| folder.sync_all()) {
+    match File::open(dir).and_then(|dir| dir.sync_all()) {
         Err(error) if cannot.contains(&error.kind()) => Ok(()),
         synced => Ok(synced?),
     }
@@ -103,8 +103,8 @@ mod tests {
 
     #[test]
     fn only_a_verified_snapshot_replaces_the_existing_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let (partial, file) = (folder.path().join("s.db.part"), folder.path().join("s.db"));
+        let directory = tempfile::tempdir().unwrap();
+        let (partial, file) = (directory.path().join("s.db.part"), directory.path().join("s.db"));
         std::fs::write(&file, "good").unwrap();
         let mut whole = vec![7_u8; 1024];
         let sum: [u8; 32] = Sha256::digest(&whole).into();

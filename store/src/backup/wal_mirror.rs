@@ -140,7 +140,16 @@ impl WalMirror {
             // Truncate a tail torn by a crash.
             file.set_len(at.bytes)?;
             let records = Vec::new();
-            return Ok(Some(Self { directory: dir, metadata, segments_max, file, at, records, is_synced: false, is_first: false }));
+            return Ok(Some(Self {
+                directory: dir,
+                metadata,
+                segments_max,
+                file,
+                at,
+                records,
+                is_synced: false,
+                is_first: false,
+            }));
         }
         let file = File::create(dir.join(name(0, 0)))?;
         let (at, records) = <(Position, Vec<u8>)>::default();

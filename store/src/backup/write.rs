@@ -24,14 +24,14 @@ use crate::state::store::State;
 /// Writes a member's applied state to an unlinked file, and returns the file and its length. Polls `is_wanted` for cancellation.
 /// Blocks.
 pub fn write(state: &State, is_wanted: &dyn Fn() -> bool) -> Result<(File, u64), BackupError> {
-    let folder = state.outgoing();
-    std::fs::create_dir(folder.path())?;
-    let checkpoint = folder.path().join("state");
+    let directory = state.outgoing();
+    std::fs::create_dir(directory.path())?;
+    let checkpoint = directory.path().join("state");
     state.database().checkpoint(&checkpoint)?;
     let database = Database::open(&checkpoint, &Budget::new(ROCKSDB_BYTES))?;
-    let written = write_database(&database, folder.path(), is_wanted);
+    let written = write_database(&database, directory.path(), is_wanted);
     drop(database);
-    folder.remove();
+    directory.remove();
     written
 }
 

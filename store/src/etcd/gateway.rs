@@ -337,8 +337,8 @@ mod tests {
     async fn idle_stream_ends_when_client_disconnects() {
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
         let kind = pool.get_message_by_name("etcdserverpb.WatchResponse").unwrap();
-        let (call, said) = tokio::sync::mpsc::channel::<Result<Frame<Bytes>, Status>>(1);
-        let body = Body::new(http_body_util::StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(said)));
+        let (call, receiver) = tokio::sync::mpsc::channel::<Result<Frame<Bytes>, Status>>(1);
+        let body = Body::new(http_body_util::StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(receiver)));
         drop(stream(frames(body, kind)));
         tokio::time::timeout(std::time::Duration::from_secs(60), call.closed()).await.unwrap();
     }

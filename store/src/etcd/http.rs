@@ -39,10 +39,10 @@ impl HttpEndpoints {
         registry.register_collector(Box::new(StatusMetrics(services.handle.clone())));
         process::register(&mut registry);
         always_zero::register(&mut registry);
-        let asked = endpoints::Pages::default();
-        asked.register(&mut registry);
+        let pages = endpoints::Pages::default();
+        pages.register(&mut registry);
         let gateway = services.handle.core.options.gateway.then(|| Gateway::new(routes)).flatten();
-        Self { services, registry: Mutex::new(registry), asked, gateway }
+        Self { services, registry: Mutex::new(registry), asked: pages, gateway }
     }
 
     pub(super) fn services(&self) -> &Services {

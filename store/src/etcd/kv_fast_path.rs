@@ -59,18 +59,19 @@ impl FastPath {
     ) -> Result<Response<Reply>, Unusual> {
         match self {
             Self::Range => {
-                let range = |asked: Request<_>| async move {
-                    let (message, confirmed) = services.of(&asked).await?.range_encoded(asked.into_inner(), HEAD_BYTES).await?;
+                let range = |sent_request: Request<_>| async move {
+                    let (message, confirmed) =
+                        services.of(&sent_request).await?.range_encoded(sent_request.into_inner(), HEAD_BYTES).await?;
                     Ok((message, confirmed.map(Instant::into_std)))
                 };
                 one(request, bytes_max, call, range).await
             }
             Self::Put => {
-                let put = |asked| async move { Ok((framed(services.put(asked).await?.get_ref()), None)) };
+                let put = |sent_request| async move { Ok((framed(services.put(sent_request).await?.get_ref()), None)) };
                 one(request, bytes_max, call, put).await
             }
             Self::Txn => {
-                let txn = |asked| async move { Ok((framed(services.txn(asked).await?.get_ref()), None)) };
+                let txn = |sent_request| async move { Ok((framed(services.txn(sent_request).await?.get_ref()), None)) };
                 one(request, bytes_max, call, txn).await
             }
         }
@@ -104,8 +105,8 @@ where
         Err(body) => return Err((http::Request::from_parts(head, body), call)),
     };
     let mut ending = call.ending();
-    let asked = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, message);
-    let answer = answer(asked).await.map(|(message, confirmed)| {
+    let sent_request = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, message);
+    let answer = answer(sent_request).await.map(|(message, confirmed)| {
         ending.confirmed(confirmed);
         message
     });
@@ -116,21 +117,21 @@ where
 /// Decodes a body that holds exactly one valid message, and returns the message and the number of bytes received. Any other body
 /// is reassembled and returned as the error, for the fallback to tonic.
 async fn read<M: Message + Default>(mut body: Incoming, bytes_max: usize) -> Result<(M, usize), Body> {
-    let (mut pieces, mut received) = (Vec::new(), 0);
+    let (mut chunks, mut received) = (Vec::new(), 0);
     while received <= HEAD_BYTES + bytes_max
         && let Some(frame) = body.frame().await
     {
         match frame.map(Frame::into_data) {
             Ok(Ok(data)) => {
                 received += data.len();
-                pieces.push(data);
+                chunks.push(data);
             }
             // Request trailers are ignored.
             Ok(Err(_)) => {}
-            Err(error) => return Err(again(pieces, Some(Status::from_error(Box::new(error))), body)),
+            Err(error) => return Err(again(chunks, Some(Status::from_error(Box::new(error))), body)),
         }
     }
-    let whole = if let [one] = pieces.as_slice() { one.clone() } else { pieces.concat().into() };
+    let whole = if let [one] = chunks.as_slice() { one.clone() } else { chunks.concat().into() };
     let is_usual = whole.split_first_chunk().is_some_and(|([kind, length @ ..], message): (&[u8; HEAD_BYTES], _)| {
         *kind == 0 && u32::from_be_bytes(*length) as usize == message.len() && message.len() <= bytes_max
     });

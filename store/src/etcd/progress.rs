@@ -21,7 +21,7 @@ struct Reach {
 pub(super) struct Progress {
     watches: BTreeMap<i64, Reach>,
     /// The store's revision at the time of the pending progress request, if any.
-    asked: Option<i64>,
+    requested: Option<i64>,
 }
 
 impl Progress {
@@ -52,24 +52,24 @@ impl Progress {
 
     /// Records a progress request made at store revision `current`.
     pub(super) fn ask(&mut self, current: i64) {
-        self.asked.get_or_insert(current);
+        self.requested.get_or_insert(current);
     }
 
     /// Whether a progress request is pending.
     pub(super) fn is_asked(&self) -> bool {
-        self.asked.is_some()
+        self.requested.is_some()
     }
 
     /// The revision to report for the pending request, once the watches have caught up. Never exceeds the store's revision,
     /// `current`.
     pub(super) fn answer(&mut self, current: i64) -> Option<i64> {
-        let asked = self.asked?;
+        let requested = self.requested?;
         let slowest = self.watches.values().map(|reach| reach.position).min().map_or(current, |slowest| slowest.min(current));
-        let told = self.watches.values().map(|reach| reach.last_sent).max().unwrap_or_default();
-        if slowest < told.max(asked) {
+        let last_revision = self.watches.values().map(|reach| reach.last_sent).max().unwrap_or_default();
+        if slowest < last_revision.max(requested) {
             return None;
         }
-        self.asked = None;
+        self.requested = None;
         for reach in self.watches.values_mut() {
             reach.last_sent = reach.last_sent.max(slowest);
         }

@@ -75,13 +75,13 @@ pub(super) fn put_message(message: &impl Message, rest: &[u8], into: &mut Vec<u8
 
 /// A streaming body: chunks of one or more messages, followed by the status.
 pub(super) struct Stream {
-    pieces: mpsc::Receiver<Result<Bytes, Status>>,
+    chunks: mpsc::Receiver<Result<Bytes, Status>>,
     ended: bool,
 }
 
 impl Stream {
-    pub(super) fn response(pieces: mpsc::Receiver<Result<Bytes, Status>>) -> Response<Body> {
-        let mut response = Response::new(Body::new(Self { pieces, ended: false }));
+    pub(super) fn response(chunks: mpsc::Receiver<Result<Bytes, Status>>) -> Response<Body> {
+        let mut response = Response::new(Body::new(Self { chunks, ended: false }));
         response.headers_mut().insert(header::CONTENT_TYPE, GRPC);
         response
     }
@@ -95,8 +95,8 @@ impl HttpBody for Stream {
         if self.ended {
             return Poll::Ready(None);
         }
-        let status = match ready!(self.pieces.poll_recv(context)) {
-            Some(Ok(piece)) => return Poll::Ready(Some(Ok(Frame::data(piece)))),
+        let status = match ready!(self.chunks.poll_recv(context)) {
+            Some(Ok(chunk)) => return Poll::Ready(Some(Ok(Frame::data(chunk)))),
             Some(Err(status)) => {
                 let mut status = status.into_http::<()>().into_parts().0.headers;
                 status.remove(header::CONTENT_TYPE);
@@ -121,7 +121,7 @@ impl HttpBody for Reply {
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match &mut *self {
             Self::Message(left) => Poll::Ready(match left.next() {
-                Some(piece) => Some(Ok(Frame::data(piece))),
+                Some(chunk) => Some(Ok(Frame::data(chunk))),
                 None if !std::mem::replace(&mut left.ended, true) => Some(Ok(Frame::trailers(success()))),
                 None => None,
             }),

@@ -170,9 +170,9 @@ fn builder(options: &Options, calls: &Calls) -> Builder<Calls> {
         .max_concurrent_streams(options.concurrent_streams_max)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20);
-    let (interval, patience) = options.client_keep_alive;
+    let (interval, timeout) = options.client_keep_alive;
     if !interval.is_zero() {
-        builder.http2().keep_alive_interval(interval).keep_alive_timeout(patience);
+        builder.http2().keep_alive_interval(interval).keep_alive_timeout(timeout);
     }
     builder.http1().timer(TokioTimer::new()).header_read_timeout(CLIENT_HEADERS_TIMEOUT);
     builder

@@ -84,8 +84,8 @@ impl WatchServer {
         let leader = Leader::of(&request, &self.services.handle);
         let (services, shown) = (self.services.clone(), Credentials::of(&request));
         let handle = services.handle.clone();
-        let (pieces, receiver) = mpsc::channel(WATCH_QUEUE_MAX);
-        let outgoing = Outgoing::new(pieces, self.bytes_max, handle.served().clone());
+        let (chunks, receiver) = mpsc::channel(WATCH_QUEUE_MAX);
+        let outgoing = Outgoing::new(chunks, self.bytes_max, handle.served().clone());
         let counted = Counted::new(&handle.served().watch_streams);
         let session = Session {
             services,
@@ -179,7 +179,7 @@ impl Session {
         loop {
             let next = self.watches.values().map(|watch| watch.position.next).min();
             let note = self.note;
-            let said = tokio::select! {
+            let received = tokio::select! {
                 request = requests.message(), if may_ask => match request {
                     Ok(Some(request)) => self.answer(request).await,
                     // After a half-close, keep sending events until the client disconnects.
@@ -207,7 +207,7 @@ impl Session {
                 },
                 () = tokio::time::sleep_until(note.unwrap_or_else(Instant::now)), if note.is_some() => self.notify().await,
             };
-            if said.is_err() || self.outgoing.send().await.is_err() {
+            if received.is_err() || self.outgoing.send().await.is_err() {
                 return;
             }
         }
@@ -238,7 +238,7 @@ impl Session {
         }
         let id = match create.watch_id {
             0 => self.free_id(),
-            asked => asked,
+            requested => requested,
         };
         if create.start_revision == 0 {
             create.start_revision = current + 1;
@@ -248,12 +248,12 @@ impl Session {
         let (notify, fragment) = (create.progress_notify, create.fragment);
         let counted = Counted::new(&self.handle.served().watches);
         let pace = if position.follows() { &self.outgoing.following } else { &self.handle.served().slow_watches };
-        let (pace, last_told) = (Counted::new(pace), Instant::now());
+        let (pace, last_sent_at) = (Counted::new(pace), Instant::now());
         if notify {
-            let due = last_told + self.note_interval();
+            let due = last_sent_at + self.note_interval();
             self.note.get_or_insert(due);
         }
-        self.park(id, Watching { position, _counted: counted, _pace: pace, notify, fragment, last_sent: last_told });
+        self.park(id, Watching { position, _counted: counted, _pace: pace, notify, fragment, last_sent: last_sent_at });
         let created = self.response(id, current);
         self.outgoing.push_response(&pb::WatchResponse { created: true, ..created }).await
     }
@@ -325,16 +325,16 @@ impl Session {
     async fn feed(&mut self, current: i64) -> Result<(), Gone> {
         let state = self.handle.core.state.clone();
         // The previous watch's starting position and events, reused if the next watch has the same position.
-        let mut told: Option<(Position, EncodedEvents)> = None;
+        let mut cached: Option<(Position, EncodedEvents)> = None;
         let (mut ended, mut idle) = (Vec::new(), Vec::new());
         for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| !watch.position.is_ahead(current)) {
-            let told = match &mut told {
-                Some((before, told)) if *before == watch.position => told,
-                told => {
+            let cached = match &mut cached {
+                Some((before, cached)) if *before == watch.position => cached,
+                cached => {
                     let before = watch.position.clone();
                     let read = EncodedEvents::read(before.clone(), state.as_ref(), current).await;
                     match read {
-                        Ok(read) => &mut told.insert((before, read)).1,
+                        Ok(read) => &mut cached.insert((before, read)).1,
                         Err(lost) => {
                             self.outgoing.push_response(&crate::watch::end(state.as_ref(), *id, lost, current)).await?;
                             ended.push(*id);
@@ -343,18 +343,18 @@ impl Session {
                     }
                 }
             };
-            if told.position.follows() && !watch.position.follows() {
+            if cached.position.follows() && !watch.position.follows() {
                 watch._pace = Counted::new(&self.outgoing.following);
             }
-            watch.position.clone_from(&told.position);
+            watch.position.clone_from(&cached.position);
             let revision = watch.position.next - 1;
-            if told.is_empty() {
+            if cached.is_empty() {
                 idle.push(*id);
             } else {
                 let head = pb::WatchResponse { header: Some(state.header(revision)), watch_id: *id, ..Default::default() };
                 fail_points::pass(FailPoint::BeforeWatchResponse).await;
-                self.outgoing.push_events(head, told, watch.fragment).await?;
-                self.handle.served().events.inc_by(told.count() as u64);
+                self.outgoing.push_events(head, cached, watch.fragment).await?;
+                self.handle.served().events.inc_by(cached.count() as u64);
                 self.progress.tell(*id, revision);
                 watch.last_sent = Instant::now();
             }

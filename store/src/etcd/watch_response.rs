@@ -67,7 +67,7 @@ impl EncodedEvents {
 
 /// Buffers outgoing messages until they fill a chunk or `send` is called.
 pub(super) struct Outgoing {
-    pieces: mpsc::Sender<Result<Bytes, Status>>,
+    chunks: mpsc::Sender<Result<Bytes, Status>>,
     /// Exclusive size limit of a fragment, unless a single event is larger.
     fragment_bytes: usize,
     gathered: Vec<u8>,
@@ -79,18 +79,18 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn new(pieces: mpsc::Sender<Result<Bytes, Status>>, fragment_bytes: usize, served: Served) -> Self {
-        Self { pieces, fragment_bytes, gathered: Vec::new(), events: 0, following: Gauge::default(), served }
+    pub(super) fn new(chunks: mpsc::Sender<Result<Bytes, Status>>, fragment_bytes: usize, served: Served) -> Self {
+        Self { chunks, fragment_bytes, gathered: Vec::new(), events: 0, following: Gauge::default(), served }
     }
 
     /// Completes when the client disconnects.
     pub(super) fn closed(&self) -> impl Future<Output = ()> {
-        self.pieces.closed()
+        self.chunks.closed()
     }
 
     /// Ends the stream with an error.
     pub(super) async fn fail(&self, status: Status) {
-        drop(self.pieces.send(Err(status)).await);
+        drop(self.chunks.send(Err(status)).await);
     }
 
     /// Queues a response without events.
@@ -102,13 +102,13 @@ impl Outgoing {
     pub(super) async fn push_events(
         &mut self,
         head: pb::WatchResponse,
-        told: &EncodedEvents,
+        received: &EncodedEvents,
         fragment: bool,
     ) -> Result<(), Gone> {
-        self.events += i64::try_from(told.count()).unwrap_or(i64::MAX);
+        self.events += i64::try_from(received.count()).unwrap_or(i64::MAX);
         let around = || pb::WatchResponse { fragment: true, ..head.clone() }.encoded_len();
         let bytes_max = if fragment { self.fragment_bytes.saturating_sub(around() + 1) } else { usize::MAX };
-        let mut parts = told.parts(bytes_max).peekable();
+        let mut parts = received.parts(bytes_max).peekable();
         while let Some(part) = parts.next() {
             let fragment = parts.peek().is_some();
             self.put(&pb::WatchResponse { fragment, ..head.clone() }, part).await?;
@@ -126,15 +126,15 @@ impl Outgoing {
         if self.gathered.is_empty() {
             return Ok(());
         }
-        let piece = buffer_pool::written(std::mem::take(&mut self.gathered));
+        let chunk = buffer_pool::written(std::mem::take(&mut self.gathered));
         let events = std::mem::take(&mut self.events);
-        match self.pieces.try_send(Ok(piece)) {
+        match self.chunks.try_send(Ok(chunk)) {
             Ok(()) => Ok(()),
             Err(TrySendError::Closed(_)) => Err(Gone),
-            Err(TrySendError::Full(piece)) => {
+            Err(TrySendError::Full(chunk)) => {
                 let _slow = Counted::many(&self.served.slow_watches, self.following.get());
                 let _pending = Counted::many(&self.served.pending_events, events);
-                self.pieces.send(piece).await.map_err(|_| Gone)
+                self.chunks.send(chunk).await.map_err(|_| Gone)
             }
         }
     }

@@ -44,15 +44,15 @@ struct Messages {
 
 impl Messages {
     /// Consumes a chunk and returns the number of message headers that it completes.
-    fn begin_in(&mut self, mut piece: &[u8]) -> u64 {
+    fn begin_in(&mut self, mut chunk: &[u8]) -> u64 {
         let mut begun = 0;
         loop {
-            let (passed, rest) = piece.split_at(self.left.min(piece.len()));
+            let (passed, rest) = chunk.split_at(self.left.min(chunk.len()));
             self.left -= passed.len();
             let Some((next, rest)) = rest.split_first() else { return begun };
             self.head[self.known] = *next;
             self.known += 1;
-            piece = rest;
+            chunk = rest;
             if self.known == HEAD_BYTES {
                 let [_, length @ ..] = self.head;
                 (self.known, self.left) = (0, u32::from_be_bytes(length) as usize);
@@ -99,7 +99,7 @@ mod tests {
         let sent = [message(0), message(3), message(200)].concat();
         for bytes in [1, 2, 7, sent.len()] {
             let mut messages = Messages::default();
-            let found = sent.chunks(bytes).map(|piece| messages.begin_in(piece)).sum::<u64>();
+            let found = sent.chunks(bytes).map(|chunk| messages.begin_in(chunk)).sum::<u64>();
             assert_eq!(found, 3, "in chunks of {bytes} bytes");
         }
     }

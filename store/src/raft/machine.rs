@@ -180,11 +180,11 @@ impl RaftStateMachine<Config> for Machine {
                 };
                 blocking(install).await?;
             }
-            SnapshotHandle::Received(folder) => {
+            SnapshotHandle::Received(directory) => {
                 fail_points::pass(FailPoint::BeforeApplySnapshot).await;
                 fail_points::pass(FailPoint::BeforeOpenSnapshot).await;
-                tracing::info!(path = %folder.path().display(), "Recovering from snapshot backend");
-                blocking(move || state.install(folder.path())).await?;
+                tracing::info!(path = %directory.path().display(), "Recovering from snapshot backend");
+                blocking(move || state.install(directory.path())).await?;
                 fail_points::pass(FailPoint::AfterApplySnapshot).await;
                 tracing::info!("applied snapshot");
                 self.note(WalMirror::skip);
@@ -242,11 +242,11 @@ mod tests {
     /// The paused clock does not advance while a task is runnable, so a delayed sync would fail the test.
     #[tokio::test(start_paused = true)]
     async fn wal_mirror_is_synced_immediately_after_idle_period() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let identity = Identity { cluster_id: 1, member_id: 1 };
         let budget = Arc::new(Budget::new(8 << 20));
-        let state = State::open(&folder.path().join("state"), identity, budget, Arc::default()).unwrap();
-        let transcript = WalMirror::open(folder.path(), identity, true, 1).unwrap();
+        let state = State::open(&directory.path().join("state"), identity, budget, Arc::default()).unwrap();
+        let transcript = WalMirror::open(directory.path(), identity, true, 1).unwrap();
         let (waiters, _queue) = Waiters::new(1);
         let machine = Machine::new(Arc::new(state), Arc::new(waiters), Arc::default(), Pace::default());
         let mut machine = machine.writing(transcript);

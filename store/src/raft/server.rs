@@ -91,9 +91,9 @@ impl PeerApi for PeerService {
             return Err(Error::MemberRemoved.into());
         }
         let last_log_id = request.last_log_id.as_ref().map(wire::to_log_id);
-        let mut asked = VoteRequest::new(wire::to_vote(request.vote.as_ref())?, last_log_id);
-        asked.leadership_transfer = request.leadership_transfer;
-        let answer = if request.pre_vote { self.raft.pre_vote(asked).await } else { self.raft.vote(asked).await };
+        let mut sent_request = VoteRequest::new(wire::to_vote(request.vote.as_ref())?, last_log_id);
+        sent_request.leadership_transfer = request.leadership_transfer;
+        let answer = if request.pre_vote { self.raft.pre_vote(sent_request).await } else { self.raft.vote(sent_request).await };
         let answer = answer.map_err(stopped)?;
         Ok(Response::new(pb::VoteResponse {
             vote: Some(wire::vote(&answer.vote)),

@@ -56,7 +56,7 @@ impl ReceiveError {
 
 /// A checkpoint being sent. Chunks are read on demand.
 pub struct Outgoing {
-    folder: DirectoryGuard,
+    directory: DirectoryGuard,
     header: Option<pb::SnapshotHeader>,
     /// Names of the files that are not sent yet.
     files: Vec<String>,
@@ -67,9 +67,9 @@ pub struct Outgoing {
 impl Outgoing {
     /// Creates a checkpoint. `vote` is the leader's vote, which a follower requires. Blocks.
     pub fn new(state: &State, vote: Option<&Vote>) -> Result<Self, StateError> {
-        let mut outgoing = Self { folder: state.outgoing(), header: None, files: vec![], open: None, ended: false };
-        state.database().checkpoint(outgoing.folder.path())?;
-        for entry in std::fs::read_dir(outgoing.folder.path())? {
+        let mut outgoing = Self { directory: state.outgoing(), header: None, files: vec![], open: None, ended: false };
+        state.database().checkpoint(outgoing.directory.path())?;
+        for entry in std::fs::read_dir(outgoing.directory.path())? {
             outgoing.files.push(entry?.file_name().to_string_lossy().into_owned());
         }
         outgoing.files.sort_unstable_by(|left, right| right.cmp(left));
@@ -99,7 +99,7 @@ impl Outgoing {
     fn file(&mut self) -> Result<Option<pb::SnapshotFile>, IoError> {
         if self.open.is_none() {
             let Some(name) = self.files.pop() else { return Ok(None) };
-            let file = std::fs::File::open(self.folder.path().join(&name))?;
+            let file = std::fs::File::open(self.directory.path().join(&name))?;
             self.open = Some((name, file));
         }
         let Some((name, file)) = &mut self.open else { return Ok(None) };
@@ -117,7 +117,7 @@ impl Outgoing {
 
 /// Files that are being received.
 pub struct Incoming {
-    folder: DirectoryGuard,
+    directory: DirectoryGuard,
     budget: Arc<Budget>,
     /// The newest log version that this member supports.
     own: LogVersion,
@@ -133,8 +133,8 @@ pub struct Incoming {
 impl Incoming {
     /// Starts receiving into a new directory.
     pub fn new(state: &State, budget: Arc<Budget>, metrics: Snapshots) -> Result<Self, ReceiveError> {
-        let (folder, own, begin) = (state.incoming()?, state.versions().own, Instant::now());
-        Ok(Self { folder, budget, own, vote: None, open: None, complete: false, begin, syncing: Duration::ZERO, metrics })
+        let (directory, own, begin) = (state.incoming()?, state.versions().own, Instant::now());
+        Ok(Self { directory, budget, own, vote: None, open: None, complete: false, begin, syncing: Duration::ZERO, metrics })
     }
 
     /// Processes the next chunk. Blocks on the disk.
@@ -151,7 +151,7 @@ impl Incoming {
             Part::End(_) => {
                 fail_points::reach(FailPoint::BeforeSaveSnapshot);
                 self.close()?;
-                self.sync(&std::fs::File::open(self.folder.path())?)?;
+                self.sync(&std::fs::File::open(self.directory.path())?)?;
                 fail_points::reach(FailPoint::AfterSaveSnapshot);
                 self.metrics.saved(self.begin.elapsed(), self.syncing);
                 self.complete = true;
@@ -169,7 +169,7 @@ impl Incoming {
         }
         if self.open.as_ref().is_none_or(|(name, _)| *name != part.name) {
             self.close()?;
-            let file = std::fs::File::create_new(self.folder.path().join(&part.name))?;
+            let file = std::fs::File::create_new(self.directory.path().join(&part.name))?;
             self.open = Some((part.name, file));
         }
         if let Some((_, file)) = &mut self.open {
@@ -198,14 +198,14 @@ impl Incoming {
         if !self.complete {
             return Err(ReceiveError::Malformed("it is truncated"));
         }
-        let database = Database::open(self.folder.path(), &self.budget)?;
+        let database = Database::open(self.directory.path(), &self.budget)?;
         // Chunk checksums cover only the transfer, so verify the files too. Otherwise corruption on the sender's disk would
         // spread to a second member and could cause a loss of quorum.
         database.verify()?;
         let memory = database.load()?;
         drop(database);
         let meta = SnapshotMeta { last_log_id: memory.applied, last_membership: memory.membership };
-        Ok((vote, meta, SnapshotHandle::Received(self.folder)))
+        Ok((vote, meta, SnapshotHandle::Received(self.directory)))
     }
 }
 

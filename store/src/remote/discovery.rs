@@ -37,9 +37,9 @@ type Registration = (i64, String, String);
 impl Remote {
     /// Registers a member, given as `NAME=URL,...`, and waits for the others. Returns all members in the same format.
     pub async fn discover(&self, token: &str, member_id: u64, own: &str) -> Result<String, DiscoveryError> {
-        let folder = format!("/_etcd/registry/{token}");
-        let size = self.size_of(format!("{folder}/_config/size")).await?;
-        let (members, key) = (format!("{folder}/members/"), format!("{folder}/members/{member_id:x}"));
+        let directory = format!("/_etcd/registry/{token}");
+        let size = self.size_of(format!("{directory}/_config/size")).await?;
+        let (members, key) = (format!("{directory}/members/"), format!("{directory}/members/{member_id:x}"));
         first(self.came(&members).await?, size, &key).map_or(Ok(()), |found| found.map(drop))?;
         self.put(pb::PutRequest { key: key.clone().into(), value: own.to_owned().into(), ..Default::default() }).await?;
         loop {
@@ -57,13 +57,13 @@ impl Remote {
         text.parse().ok().filter(|size| *size > 0).ok_or(DiscoveryError::BadSize(text))
     }
 
-    async fn came(&self, folder: &str) -> Result<Vec<Registration>, Error> {
-        let mut end = folder.as_bytes().to_vec();
+    async fn came(&self, directory: &str) -> Result<Vec<Registration>, Error> {
+        let mut end = directory.as_bytes().to_vec();
         // Incrementing the trailing slash gives the end of the prefix range.
         if let Some(last) = end.last_mut() {
             *last += 1;
         }
-        let request = pb::RangeRequest { key: folder.to_owned().into(), range_end: end.into(), ..Default::default() };
+        let request = pb::RangeRequest { key: directory.to_owned().into(), range_end: end.into(), ..Default::default() };
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         let found = self.range(request).await?.kvs;
         Ok(found.into_iter().map(|kv| (kv.create_revision, text(&kv.key), text(&kv.value))).collect())

@@ -44,14 +44,14 @@ impl ReadIndex {
         F: Future<Output = Result<i64, Error>> + Send + 'static,
     {
         let (next, under_way) = (Arc::downgrade(&self.next), Arc::clone(&self.under_way));
-        let question = async move {
+        let request = async move {
             let _permit = under_way.acquire_owned().await;
             if let Some(next) = next.upgrade() {
                 next.lock().take();
             }
             ask().await
         };
-        question.boxed().shared()
+        request.boxed().shared()
     }
 }
 
@@ -63,11 +63,11 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_callers_share_a_request_sent_after_they_joined() {
-        let (index, asked) = (ReadIndex::default(), Arc::new(AtomicI64::new(0)));
+        let (index, requested) = (ReadIndex::default(), Arc::new(AtomicI64::new(0)));
         let get = async || {
-            let (asked, before) = (Arc::clone(&asked), asked.load(Ordering::SeqCst));
+            let (requested, before) = (Arc::clone(&requested), requested.load(Ordering::SeqCst));
             let answer = index.get(move || async move {
-                let number = asked.fetch_add(1, Ordering::SeqCst) + 1;
+                let number = requested.fetch_add(1, Ordering::SeqCst) + 1;
                 tokio::task::yield_now().await;
                 Ok(number)
             });
@@ -75,7 +75,7 @@ mod tests {
         };
         let answers = futures::future::join_all((0..100).map(|_| get())).await;
         assert!(answers.iter().all(|(before, answer)| answer.as_ref().is_ok_and(|answer| answer > before)));
-        assert!(asked.load(Ordering::SeqCst) <= 6, "{asked:?} requests for 100 callers");
-        assert_eq!(get().await.1, Ok(asked.load(Ordering::SeqCst)), "the next read sends a new request");
+        assert!(requested.load(Ordering::SeqCst) <= 6, "{requested:?} requests for 100 callers");
+        assert_eq!(get().await.1, Ok(requested.load(Ordering::SeqCst)), "the next read sends a new request");
     }
 }

@@ -40,7 +40,7 @@ impl Endpoints {
     pub(super) async fn ask<Q: Clone, A, F>(
         &self,
         manner: RetryPolicy,
-        question: Q,
+        query: Q,
         send: impl Fn(ActiveMember, Request<Q>) -> F,
     ) -> Result<A, Error>
     where
@@ -50,7 +50,7 @@ impl Endpoints {
         let mut failures = 0;
         loop {
             let turn = self.active();
-            let mut request = Request::new(question.clone());
+            let mut request = Request::new(query.clone());
             // Makes a member without a leader fail fast instead of holding the request.
             request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
             let answer = self.attempt(&turn, manner, send(turn.clone(), request));
@@ -85,9 +85,9 @@ impl Endpoints {
         }
         // Another task has failed over from this member. Wait briefly for a write's outcome, which arrives promptly or not at
         // all.
-        let patience = if manner.repeatable { Duration::ZERO } else { FAILOVER_GRACE };
+        let grace = if manner.repeatable { Duration::ZERO } else { FAILOVER_GRACE };
         let lost = |_| Err(Status::from_error(std::io::Error::from(std::io::ErrorKind::ConnectionAborted).into()));
-        tokio::time::timeout(patience, answer).await.unwrap_or_else(lost)
+        tokio::time::timeout(grace, answer).await.unwrap_or_else(lost)
     }
 }
 
@@ -139,16 +139,16 @@ mod tests {
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let unreachable = || Status::from_error(tonic::ConnectError(Box::new(std::io::Error::from(refused.kind()))).into());
         let broken = || Status::from_error(std::io::Error::from(std::io::ErrorKind::ConnectionReset).into());
-        let said = |error: Error| Status::from(error);
+        let status_of = |error: Error| Status::from(error);
         let tell = Verdict::Tell;
         for (failure, change, read) in [
             (unreachable(), Verdict::FailOver, Verdict::FailOver),
-            (said(Error::NoLeader), Verdict::FailOver, Verdict::FailOver),
+            (status_of(Error::NoLeader), Verdict::FailOver, Verdict::FailOver),
             (broken(), tell(Error::TimeoutConnectionLost), Verdict::FailOver),
-            (said(Error::Timeout), tell(Error::Timeout), Verdict::FailOver),
-            (said(Error::Stopped), tell(Error::Stopped), Verdict::FailOver),
-            (said(Error::Compacted), tell(Error::Compacted), tell(Error::Compacted)),
-            (said(Error::NoSpace), tell(Error::NoSpace), tell(Error::NoSpace)),
+            (status_of(Error::Timeout), tell(Error::Timeout), Verdict::FailOver),
+            (status_of(Error::Stopped), tell(Error::Stopped), Verdict::FailOver),
+            (status_of(Error::Compacted), tell(Error::Compacted), tell(Error::Compacted)),
+            (status_of(Error::NoSpace), tell(Error::NoSpace), tell(Error::NoSpace)),
         ] {
             assert_eq!(verdict(&failure, false), change, "{failure}");
             assert_eq!(verdict(&failure, true), read, "{failure}");

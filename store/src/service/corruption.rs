@@ -37,10 +37,10 @@ enum Holding {
 }
 
 impl Holding {
-    /// Classifies a member's hash response for revision `asked`; `None` if the member has already compacted that revision.
+    /// Classifies a member's hash response for revision `requested`; `None` if the member has already compacted that revision.
     /// `reached` is the checking member's last revision after catching up, or `None` if it could not catch up.
-    fn of(answer: &wire_pb::HashResponse, asked: i64, reached: Option<i64>) -> Option<Self> {
-        match answer.revision.cmp(&asked) {
+    fn of(answer: &wire_pb::HashResponse, requested: i64, reached: Option<i64>) -> Option<Self> {
+        match answer.revision.cmp(&requested) {
             _ if reached.is_some_and(|reached| answer.last_revision > reached) => Some(Self::More),
             Ordering::Less => Some(Self::Fewer),
             Ordering::Equal => Some(Self::Hash(answer.hash)),

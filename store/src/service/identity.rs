@@ -245,28 +245,28 @@ mod tests {
 
     #[test]
     fn any_flipped_bit_in_identity_file_is_detected() {
-        let (folder, begin) = (tempfile::tempdir().unwrap(), of_new(&options("a", &[("a", "http://a")])).unwrap());
+        let (directory, begin) = (tempfile::tempdir().unwrap(), of_new(&options("a", &[("a", "http://a")])).unwrap());
         let begin = Begin { members: BTreeMap::new(), ..begin };
-        write(folder.path(), &begin).unwrap();
-        let file = folder.path().join(FILE);
+        write(directory.path(), &begin).unwrap();
+        let file = directory.path().join(FILE);
         let whole = std::fs::read(&file).unwrap();
         for bit in 0..whole.len() * 8 {
             let mut damaged = whole.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             std::fs::write(&file, damaged).unwrap();
-            assert!(read(folder.path()).is_err_and(|error| error.to_string().contains("damaged")), "{bit}");
+            assert!(read(directory.path()).is_err_and(|error| error.to_string().contains("damaged")), "{bit}");
         }
         let of_an_earlier_build = &whole[..whole.len() - 5];
         for stored in [&whole, of_an_earlier_build] {
             std::fs::write(&file, stored).unwrap();
-            assert_eq!(read(folder.path()).unwrap().as_ref(), Some(&begin));
+            assert_eq!(read(directory.path()).unwrap().as_ref(), Some(&begin));
         }
     }
 
     #[test]
     fn two_members_cannot_have_the_same_url() {
-        let mistake = of_new(&options("a", &[("a", "http://a"), ("b", "http://a")])).unwrap_err();
-        assert!(mistake.to_string().contains("initial cluster a=http://a,b=http://a has duplicate url"), "{mistake}");
+        let error = of_new(&options("a", &[("a", "http://a"), ("b", "http://a")])).unwrap_err();
+        assert!(error.to_string().contains("initial cluster a=http://a,b=http://a has duplicate url"), "{error}");
     }
 
     #[test]
@@ -294,12 +294,12 @@ mod tests {
 
     #[test]
     fn identity_round_trips() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(read(folder.path()).unwrap(), None);
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(read(directory.path()).unwrap(), None);
         let begin = Begin { cluster_id: 1, member_id: 2, members: BTreeMap::new() };
-        write(folder.path(), &begin).unwrap();
-        assert_eq!(read(folder.path()).unwrap(), Some(begin));
-        std::fs::write(folder.path().join(FILE), b"\xff\xff").unwrap();
-        assert!(read(folder.path()).is_err());
+        write(directory.path(), &begin).unwrap();
+        assert_eq!(read(directory.path()).unwrap(), Some(begin));
+        std::fs::write(directory.path().join(FILE), b"\xff\xff").unwrap();
+        assert!(read(directory.path()).is_err());
     }
 }

@@ -38,7 +38,7 @@ pub async fn refuse_known(options: &Options, begin: &Begin, connector: &Connecto
     let own = begin.members.get(&member).filter(|_| options.initial_cluster_token.is_empty());
     let peer_urls = own.map(|peer| peer.urls.clone()).unwrap_or_default();
     let others = begin.members.iter().filter(|(id, _)| **id != member);
-    let asked = others.map(|(_, peer)| {
+    let calls = others.map(|(_, peer)| {
         let mut peer = PeerClient::new(connector.channel(peer.url()));
         let request = wire_pb::StartedRequest { member, peer_urls: peer_urls.clone() };
         async move {
@@ -47,7 +47,7 @@ pub async fn refuse_known(options: &Options, begin: &Begin, connector: &Connecto
             answer.started.then_some(if answer.member == 0 { member } else { answer.member })
         }
     });
-    let mut known = pin!(asked.collect::<FuturesUnordered<_>>().filter_map(ready));
+    let mut known = pin!(calls.collect::<FuturesUnordered<_>>().filter_map(ready));
     match tokio::time::timeout(BOOTSTRAP_CHECK_TIMEOUT, known.next()).await {
         Ok(Some(member)) => Err(StartError::Bootstrapped(member)),
         Ok(None) | Err(_) => Ok(()),

@@ -48,12 +48,12 @@ mod tests {
     #[test]
     fn leader_is_not_reported_after_contact_timeout() {
         let milliseconds = Duration::from_millis;
-        let patience = patience((milliseconds(150), milliseconds(300)));
-        let known = |since: u64, silence: Option<u64>| known(Some(7), milliseconds(since), silence.map(milliseconds), patience);
+        let timeout = patience((milliseconds(150), milliseconds(300)));
+        let known = |since: u64, silence: Option<u64>| known(Some(7), milliseconds(since), silence.map(milliseconds), timeout);
         assert_eq!(known(5_000, Some(50)), Some(7));
         assert_eq!(known(5_000, Some(601)), None);
         assert_eq!(known(10, Some(9_000)), Some(7), "a new leader gets the full timeout to make contact");
         assert_eq!((known(600, None), known(601, None)), (Some(7), None));
-        assert_eq!(super::known(None, milliseconds(0), None, patience), None);
+        assert_eq!(super::known(None, milliseconds(0), None, timeout), None);
     }
 }

@@ -102,14 +102,14 @@ impl LeadershipCheck {
         for member in office.membership.membership().voter_ids().filter(|member| *member != core.member_id) {
             self.ask(core, member);
         }
-        while let Some(told) = self.answers.next().await {
-            self.outstanding.remove(&told.member);
-            if told.round < self.round {
+        while let Some(response) = self.answers.next().await {
+            self.outstanding.remove(&response.member);
+            if response.round < self.round {
                 // Stale response: the member may have voted for another leader since.
-                self.ask(core, told.member);
+                self.ask(core, response.member);
                 continue;
             }
-            voted.extend(told.leader.map(|leader| (told.member, leader)));
+            voted.extend(response.leader.map(|leader| (response.member, leader)));
             if let Some(index) = office.confirmed_by(&voted) {
                 return Ok(index);
             }

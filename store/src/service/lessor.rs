@@ -112,8 +112,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn lease_renewed_during_checkpoint_keeps_full_ttl_for_next_leader() {
-        let (folder, any_port) = (tempfile::tempdir().unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], 0)));
-        let mut options = Options::new("a", folder.path().to_owned(), any_port, any_port);
+        let (directory, any_port) = (tempfile::tempdir().unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], 0)));
+        let mut options = Options::new("a", directory.path().to_owned(), any_port, any_port);
         options.initial_cluster = vec![("a".to_owned(), "http://127.0.0.1:1".to_owned())];
         let member = Service::start(options).await.unwrap();
         member.ready().await.unwrap();

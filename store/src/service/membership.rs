@@ -332,8 +332,8 @@ fn incomplete_change(membership: &Membership) -> Option<Change> {
 /// Returns reachability by peer ID. The leader reports all peers; a follower reports only the leader.
 pub fn there(core: &Core) -> BTreeMap<u64, bool> {
     if !core.leads() {
-        let is_heard = core.leadership.borrow().leader_id.is_some();
-        return core.leader().map(|leader| (leader.node_id, is_heard)).into_iter().collect();
+        let has_leader = core.leadership.borrow().leader_id.is_some();
+        return core.leader().map(|leader| (leader.node_id, has_leader)).into_iter().collect();
     }
     let (answering, membership) = (answering(core), core.membership());
     let others = membership.iter().flat_map(|membership| membership.membership().nodes()).map(|(id, _)| *id);

@@ -240,11 +240,11 @@ async fn send(core: &Core, leader: LeaderId, numbers: Vec<u64>) {
 }
 
 async fn forward(core: &Core, leader: LeaderId, batch: bytes::Bytes) -> Result<bool, Error> {
-    let question = Question::Propose(wire_pb::ProposeRequest { term: leader.term, leader: leader.node_id, batch });
+    let request = Question::Propose(wire_pb::ProposeRequest { term: leader.term, leader: leader.node_id, batch });
     if fault::makes(InjectedBug::ForwardedTwice) {
-        drop(core.ask(leader, question.clone()).await);
+        drop(core.ask(leader, request.clone()).await);
     }
-    let answer = while_it_leads(leader, core.leader.subscribe(), core.ask(leader, question)).await?;
+    let answer = while_it_leads(leader, core.leader.subscribe(), core.ask(leader, request)).await?;
     match answer {
         Ok(unary::Answer::Propose(answer)) => Ok(answer.accepted),
         // The proposals were never sent, so retrying is safe.

@@ -77,8 +77,8 @@ pub async fn run(core: Arc<Core>) {
 /// Checks whether the leader can be dialed and whether this member has been removed.
 async fn call(core: &Core) {
     let Some(leader) = core.leader() else { return };
-    let Ok(question) = read_index::question(core).await else { return };
-    let answer = tokio::time::timeout(CALL_INTERVAL, core.ask_by_call(leader, question)).await;
+    let Ok(request) = read_index::question(core).await else { return };
+    let answer = tokio::time::timeout(CALL_INTERVAL, core.ask_by_call(leader, request)).await;
     if let Ok(Err(Unanswered::Refused(why))) = &answer
         && *why == Error::MemberRemoved.to_string()
     {

@@ -139,7 +139,7 @@ async fn beat(core: Arc<Core>, raft: Engine) {
 /// Publishes Raft leadership changes to the member's other components.
 async fn follow_leader(core: Arc<Core>, raft: Engine) {
     let mut roles = raft.roles();
-    let patience = leader_contact::patience(core.options.election);
+    let timeout = leader_contact::patience(core.options.election);
     let mut since = Instant::now();
     loop {
         {
@@ -164,7 +164,7 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
                 leader_id
             } else {
                 let silence = if leads { raft.quorum_silence() } else { core.heard.silence() };
-                leader_contact::known(leader_id, since.elapsed(), silence, patience)
+                leader_contact::known(leader_id, since.elapsed(), silence, timeout)
             };
             core.network.set_cut_off(leads && leader_id.is_none());
             core.metrics.has_leader.set(i64::from(leader_id.is_some()));
@@ -181,7 +181,7 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
         tokio::select! {
             changed = roles.changed() => if changed.is_err() { break },
             // Poll commit progress instead of waking on every commit.
-            () = tokio::time::sleep(PROGRESS_PERIOD.min(patience / 2)) => {}
+            () = tokio::time::sleep(PROGRESS_PERIOD.min(timeout / 2)) => {}
             () = core.stop.cancelled() => break,
         }
     }

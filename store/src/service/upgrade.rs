@@ -19,14 +19,14 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the cluster reaches this member's log version, publishing `attributes` under each leader.
 pub async fn run(core: &Core, attributes: wire_pb::Attributes) {
-    let mut told = None;
+    let mut last_reported = None;
     while core.state.versions().cluster < core.options.log_version {
         // Republish under each new leader. If the leader applied this member's attributes while running a release without log
         // versions, it discarded the version.
-        if let Some(leader) = core.leader().filter(|leader| told != Some(*leader))
+        if let Some(leader) = core.leader().filter(|leader| last_reported != Some(*leader))
             && propose::submit_under(core, leader, Operation::Attributes(attributes.clone())).await.is_ok()
         {
-            told = Some(leader);
+            last_reported = Some(leader);
         }
         raise(core).await;
         tokio::time::sleep(INTERVAL).await;

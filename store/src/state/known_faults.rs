@@ -64,8 +64,8 @@ async fn watch_from_compacted_revision_receives_its_delete_event() {
     real.state.as_ref().unwrap().clean(&Pace::default());
     for source in ["memory", "disk"] {
         let request = pb::WatchCreateRequest { key: "a".into(), start_revision: 4, ..Default::default() };
-        let heard = Watch::new(real.state.clone().unwrap(), &request).read().await.unwrap();
-        let events: Vec<_> = heard.events.iter().map(|event| (event.r#type, event.kv.as_ref().unwrap().mod_revision)).collect();
+        let batch = Watch::new(real.state.clone().unwrap(), &request).read().await.unwrap();
+        let events: Vec<_> = batch.events.iter().map(|event| (event.r#type, event.kv.as_ref().unwrap().mod_revision)).collect();
         assert_eq!(events, [(EventType::Delete as i32, 4)], "from {source}");
         restart(&mut real);
     }
@@ -119,6 +119,6 @@ async fn snapshot_does_not_rewind_watch_on_future_revision() {
     assert_eq!(watch.ready().now_or_never(), None);
     send_snapshot(&sender, &receiver);
     assert_eq!(watch.ready().now_or_never(), Some(true));
-    let heard = watch.read().await.unwrap();
-    assert_eq!(heard.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [5]);
+    let batch = watch.read().await.unwrap();
+    assert_eq!(batch.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [5]);
 }

@@ -97,8 +97,8 @@ impl State {
             let revision = operations::readable(request.revision, present.revision, present.compacted)?;
             let mut answer = Answer::new(Vec::with_capacity(encoded::FIRST_BYTES));
             let count = self.visit(present, range, revision, limit, |found| add(request, &mut answer, found))?;
-            let pieces = finish(request, answer, limit, count).into_iter().map(buffer_pool::written).collect();
-            Ok((revision, Body { revision: present.revision, pieces }))
+            let chunks = finish(request, answer, limit, count).into_iter().map(buffer_pool::written).collect();
+            Ok((revision, Body { revision: present.revision, pieces: chunks }))
         })
     }
 

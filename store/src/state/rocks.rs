@@ -151,11 +151,11 @@ mod tests {
     #[test]
     fn sst_files_are_not_reopened_by_repeated_reads() {
         const TABLES: u8 = 100;
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut options = Budget::new(8 << 20).options();
         options.enable_statistics();
         options.set_disable_auto_compactions(true);
-        let database = DB::open(&options, folder.path()).unwrap();
+        let database = DB::open(&options, directory.path()).unwrap();
         let read_all = || {
             // Each key is absent, but within the key range of one SST file.
             assert!((0..TABLES).all(|table| database.get([table, 1]).unwrap().is_none()));

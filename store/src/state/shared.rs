@@ -76,23 +76,23 @@ pub struct Answers {
 impl Answers {
     /// Returns the in-flight response to an identical request, or registers a new one.
     pub fn join(&self, request: &pb::RangeRequest) -> Arc<Shared> {
-        let asked = RequestKey::from(request);
+        let key = RequestKey::from(request);
         let mut under_way = self.under_way.lock();
-        if let Some(shared) = under_way.get(&asked).and_then(Weak::upgrade) {
+        if let Some(shared) = under_way.get(&key).and_then(Weak::upgrade) {
             return shared;
         }
         under_way.retain(|_, shared| shared.strong_count() > 0);
         let shared = Arc::default();
-        under_way.insert(asked, Arc::downgrade(&shared));
+        under_way.insert(key, Arc::downgrade(&shared));
         shared
     }
 
     /// Unregisters `old`, so that later requests cannot join it.
     pub fn leave(&self, request: &pb::RangeRequest, old: &Arc<Shared>) {
-        let asked = RequestKey::from(request);
+        let key = RequestKey::from(request);
         let mut under_way = self.under_way.lock();
-        if under_way.get(&asked).is_some_and(|shared| std::ptr::eq(shared.as_ptr(), Arc::as_ptr(old))) {
-            under_way.remove(&asked);
+        if under_way.get(&key).is_some_and(|shared| std::ptr::eq(shared.as_ptr(), Arc::as_ptr(old))) {
+            under_way.remove(&key);
         }
     }
 }
@@ -116,10 +116,10 @@ impl Encoded {
     /// Joins a header and a shared body. A short body is copied, so that the response is sent as one chunk.
     #[must_use]
     pub fn joined(mut first: Vec<u8>, shared: Arc<Shared>) -> Self {
-        if let [piece] = shared.pieces()
-            && piece.len() <= first.capacity() - first.len()
+        if let [chunk] = shared.pieces()
+            && chunk.len() <= first.capacity() - first.len()
         {
-            first.extend_from_slice(piece);
+            first.extend_from_slice(chunk);
             return vec![first].into();
         }
         Self { own: vec![first], shared: Some(shared) }
@@ -181,8 +181,8 @@ mod tests {
         assert!(Arc::ptr_eq(&second, &read(&real, &all)));
         assert!(Arc::ptr_eq(&then, &read(&real, &old)), "a response at a past revision stays shareable");
         drop((first, second));
-        let anew = read(&real, &all);
-        drop(anew);
+        let reread = read(&real, &all);
+        drop(reread);
         assert_eq!(real.state.as_ref().unwrap().answers.under_way.lock().values().filter_map(Weak::upgrade).count(), 1);
     }
 }

@@ -183,21 +183,21 @@ fn folder() -> tempfile::TempDir {
 pub struct Real {
     pub state: Option<Arc<State>>,
     // Dropped after the state, which still writes when it is closed.
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     index: u64,
 }
 
 impl Real {
     /// Creates an empty state in a temporary directory.
     pub fn new() -> Self {
-        let mut real = Self { folder: folder(), state: None, index: 0 };
+        let mut real = Self { directory: folder(), state: None, index: 0 };
         real.open();
         real
     }
 
     /// Lists the subdirectories of the state's root.
     pub fn folders(&self) -> Vec<std::path::PathBuf> {
-        let entries = std::fs::read_dir(self.folder.path()).unwrap().map(|entry| entry.unwrap().path());
+        let entries = std::fs::read_dir(self.directory.path()).unwrap().map(|entry| entry.unwrap().path());
         entries.filter(|path| path.is_dir()).collect()
     }
 
@@ -206,15 +206,15 @@ impl Real {
         self.state = None;
         let identity = Identity { cluster_id: 1, member_id: 1 };
         let budget = Arc::new(Budget::new(4 << 20));
-        self.state.insert(Arc::new(State::open(self.folder.path(), identity, budget, Default::default()).unwrap()))
+        self.state.insert(Arc::new(State::open(self.directory.path(), identity, budget, Default::default()).unwrap()))
     }
 
     /// Writes a backup snapshot and replaces the state with its restored copy.
     fn restore(&mut self) {
         let (file, _) = backup::write(self.state.as_ref().unwrap(), &|| true).unwrap();
         self.state = None;
-        self.folder = folder();
-        let database = Database::open(&self.folder.path().join("state-0"), &Budget::new(4 << 20)).unwrap();
+        self.directory = folder();
+        let database = Database::open(&self.directory.path().join("state-0"), &Budget::new(4 << 20)).unwrap();
         backup::read(file, &database).unwrap();
         drop(database);
         self.open();

@@ -27,12 +27,12 @@ fn replace(path: &Path, content: &str) {
     std::fs::rename(new, path).unwrap();
 }
 
-fn files(folder: &Path) -> TlsFiles {
+fn files(directory: &Path) -> TlsFiles {
     let (key, certificate) = own_authority();
-    let files = TlsFiles::mutual(folder.join("cert.pem"), folder.join("key.pem"), folder.join("ca.pem"));
+    let files = TlsFiles::mutual(directory.join("cert.pem"), directory.join("key.pem"), directory.join("ca.pem"));
     replace(&files.cert, &certificate.pem());
     replace(&files.key, &key.serialize_pem());
-    replace(&folder.join("ca.pem"), &certificate.pem());
+    replace(&directory.join("ca.pem"), &certificate.pem());
     files
 }
 
@@ -48,8 +48,8 @@ async fn shown(server: &Arc<ServerConfig>, client: &TlsFiles, host: &'static str
 
 #[tokio::test]
 async fn trusted_self_signed_ca_is_accepted_as_leaf() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (ours, theirs) = (files(folder.path()), files(other.path()));
+    let (directory, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (ours, theirs) = (files(directory.path()), files(other.path()));
     let server = server_config(&ours).unwrap();
     assert!(shown(&server, &ours, "localhost").await.is_some());
     assert!(shown(&server, &ours, "elsewhere").await.is_none(), "the certificate is for a different host");
@@ -60,8 +60,8 @@ async fn trusted_self_signed_ca_is_accepted_as_leaf() {
 
 #[tokio::test]
 async fn host_name_allowlist_applies_to_clients_and_servers() {
-    let folder = tempfile::tempdir().unwrap();
-    let any = files(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let any = files(directory.path());
     let only = |name: &str| TlsFiles { host_names: vec![name.to_owned()], ..any.clone() };
     for (servers, clients, are_content) in
         [("localhost", "localhost", true), ("localhost", "other", false), ("other", "localhost", false)]
@@ -74,8 +74,8 @@ async fn host_name_allowlist_applies_to_clients_and_servers() {
 
 #[tokio::test]
 async fn renewed_certificate_is_presented_at_next_handshake() {
-    let folder = tempfile::tempdir().unwrap();
-    let files = TlsFiles { ca: None, trusts_anyone: true, ..files(folder.path()) };
+    let directory = tempfile::tempdir().unwrap();
+    let files = TlsFiles { ca: None, trusts_anyone: true, ..files(directory.path()) };
     let server = server_config(&files).unwrap();
     let other = tempfile::tempdir().unwrap();
     let client = TlsFiles { trusts_anyone: true, ..self::files(other.path()) };
@@ -93,8 +93,8 @@ async fn renewed_certificate_is_presented_at_next_handshake() {
 
 #[tokio::test(start_paused = true)]
 async fn handshake_times_out_after_ten_seconds() {
-    let folder = tempfile::tempdir().unwrap();
-    let acceptor = TlsAcceptor::from(server_config(&files(folder.path())).unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let acceptor = TlsAcceptor::from(server_config(&files(directory.path())).unwrap());
     let (silent, there) = tokio::io::duplex(64);
     let (sender, mut accepted) = tokio::sync::mpsc::channel(1);
     let caller = Caller { kind: "client", remote: String::new(), address: None };
@@ -126,7 +126,7 @@ fn list_of(numbers: &[u64], issuer: &rcgen::Issuer<'_, rcgen::KeyPair>) -> rcgen
 
 #[tokio::test]
 async fn revoked_certificate_is_rejected_at_next_handshake() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let (authority_key, key) = (rcgen::KeyPair::generate().unwrap(), rcgen::KeyPair::generate().unwrap());
     let mut authority = rcgen::CertificateParams::default();
     authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -135,9 +135,9 @@ async fn revoked_certificate_is_rejected_at_next_handshake() {
     let issuer = rcgen::Issuer::new(authority, authority_key);
     let mut own = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     own.serial_number = Some(7_u64.into());
-    let list = folder.path().join("crl.pem");
+    let list = directory.path().join("crl.pem");
     // With TLS 1.2, a session is resumable as soon as the handshake completes.
-    let files = TlsFiles { revoked: Some(list.clone()), only_tls12: true, ..files(folder.path()) };
+    let files = TlsFiles { revoked: Some(list.clone()), only_tls12: true, ..files(directory.path()) };
     replace(&files.cert, &own.signed_by(&key, &issuer).unwrap().pem());
     replace(&files.key, &key.serialize_pem());
     replace(files.ca.as_ref().unwrap(), &authority_pem);
@@ -165,8 +165,8 @@ fn crl_is_accepted_as_pem_or_der() {
     let mut authority = rcgen::CertificateParams::new(vec![]).unwrap();
     authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let list = list_of(&[], &rcgen::Issuer::new(authority, key));
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("crl");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("crl");
     for content in [list.pem().unwrap().into_bytes(), list.der().to_vec()] {
         std::fs::write(&path, content).unwrap();
         let files = TlsFiles { revoked: Some(path.clone()), ..TlsFiles::default() };

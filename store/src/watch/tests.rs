@@ -70,15 +70,15 @@ fn compaction_ends_lagging_watch_unless_live_and_in_memory() {
     for (compacted, live, others) in [(3, &all, &all), (4, &all, &oldest), (5, &all, &ended)] {
         let memory = |follows| ResumeMode::of(4, follows, || compacted).map(|way| way.through_memory(batch(4..=5), || compacted));
         let disk = through_disk(4, Ok(batch(4..=5)), compacted, |error| error);
-        let heard = [memory(true), memory(false), disk].map(|read| read.map(|batch| shown(&batch.events)));
-        assert_eq!(heard.each_ref(), [live, others, others], "compacted at {compacted}");
+        let results = [memory(true), memory(false), disk].map(|read| read.map(|batch| shown(&batch.events)));
+        assert_eq!(results.each_ref(), [live, others, others], "compacted at {compacted}");
     }
 }
 
 #[test]
 fn live_watch_does_not_look_up_the_compacted_revision() {
-    let asked = || -> i64 { panic!("that takes a lock") };
-    assert_eq!(ResumeMode::of(4, true, asked).unwrap().through_memory(batch(4..=5), asked).next, 6);
+    let current_revision = || -> i64 { panic!("that takes a lock") };
+    assert_eq!(ResumeMode::of(4, true, current_revision).unwrap().through_memory(batch(4..=5), current_revision).next, 6);
 }
 
 #[test]

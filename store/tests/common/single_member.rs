@@ -10,16 +10,16 @@ use crate::common::{Running, own_address};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Starts a single-member cluster under `folder` and waits until it is ready.
-pub async fn member(folder: &tempfile::TempDir) -> Running {
-    member_with(folder, |_| {}).await
+/// Starts a single-member cluster under `directory` and waits until it is ready.
+pub async fn member(directory: &tempfile::TempDir) -> Running {
+    member_with(directory, |_| {}).await
 }
 
 /// Like `member`, with options modified by `change`.
-pub async fn member_with(folder: &tempfile::TempDir, change: impl FnOnce(&mut Options)) -> Running {
+pub async fn member_with(directory: &tempfile::TempDir, change: impl FnOnce(&mut Options)) -> Running {
     let ip = own_address();
     let (clients, peers) = (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
-    let mut options = Options::new("a", folder.path().join("a"), clients, peers);
+    let mut options = Options::new("a", directory.path().join("a"), clients, peers);
     options.initial_cluster = vec![("a".to_owned(), format!("http://{peers}"))];
     options.advertise_client_urls = vec![format!("http://{clients}")];
     options.watch_progress_interval = Duration::from_millis(200);

@@ -6,7 +6,7 @@ use kontiki_store::TlsFiles;
 
 /// Generates a CA and a client and server certificate for the user `root`, valid for these host names, socket names and
 /// addresses.
-pub fn certificates(folder: &Path, names: &[impl ToString]) -> TlsFiles {
+pub fn certificates(directory: &Path, names: &[impl ToString]) -> TlsFiles {
     let authority_key = rcgen::KeyPair::generate().unwrap();
     let mut authority = rcgen::CertificateParams::new(vec![]).unwrap();
     authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -17,7 +17,7 @@ pub fn certificates(folder: &Path, names: &[impl ToString]) -> TlsFiles {
     member.distinguished_name.push(rcgen::DnType::CommonName, "root");
     let cert = member.signed_by(&key, &issuer).unwrap();
     let write = |name: &str, pem: String| -> PathBuf {
-        let path = folder.join(name);
+        let path = directory.join(name);
         std::fs::write(&path, pem).unwrap();
         path
     };

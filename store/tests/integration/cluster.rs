@@ -133,8 +133,8 @@ async fn follower_reports_no_leader_when_leader_loses_quorum() {
         cluster.stop_member((leader + lost) % 4).await;
     }
     let mut leadership = cluster.member((leader + 3) % 4).leadership();
-    let told = leadership.wait_for(|seen| seen.leader_id.is_none());
-    tokio::time::timeout(DEADLINE, told).await.unwrap().unwrap();
+    let leader_lost = leadership.wait_for(|seen| seen.leader_id.is_none());
+    tokio::time::timeout(DEADLINE, leader_lost).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -161,7 +161,7 @@ async fn a_member_far_behind_gets_a_snapshot() {
     let found = cluster.member(behind).hash_kv(revision).await.unwrap();
     assert_eq!(found.hash, wanted.hash);
     let name = format!("m{behind}/state/CURRENT");
-    let current = std::fs::read_to_string(cluster.folder.path().join(name)).unwrap();
+    let current = std::fs::read_to_string(cluster.directory.path().join(name)).unwrap();
     assert_ne!(current, "state-0", "the snapshot replaced the state directory");
     let [from, to] = [leader, behind].map(|member| format!("{:x}", cluster.member(member).member_id()));
     let is_counted = || {
@@ -196,7 +196,7 @@ async fn initial_member_may_start_late_but_not_after_data_loss() {
     };
     tokio::time::timeout(DEADLINE, introduced).await.unwrap();
     cluster.stop_member(2).await;
-    std::fs::remove_dir_all(cluster.folder.path().join("m2")).unwrap();
+    std::fs::remove_dir_all(cluster.directory.path().join("m2")).unwrap();
     for _ in 0..2 {
         let refused = cluster.try_start_member(2).await.unwrap_err().to_string();
         assert!(refused.contains("has already been bootstrapped"), "{refused}");
@@ -341,10 +341,10 @@ async fn client_certificate_authenticates_user_only_if_enabled() {
         auth.user_add(pb::AuthUserAddRequest { name: "root".into(), password: "p".into(), ..Default::default() }).await.unwrap();
         auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await.unwrap();
         auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
-        let heard = pb::kv_client::KvClient::new(channel).put(put("k", "v")).await;
+        let response = pb::kv_client::KvClient::new(channel).put(put("k", "v")).await;
         match certificates_name_users {
-            true => assert!(heard.is_ok(), "{heard:?}"),
-            false => assert_eq!(heard.unwrap_err().message(), Error::UserEmpty.to_string()),
+            true => assert!(response.is_ok(), "{response:?}"),
+            false => assert_eq!(response.unwrap_err().message(), Error::UserEmpty.to_string()),
         }
     }
 }

@@ -21,8 +21,8 @@ const KEYS: usize = 400;
 /// Number of single-bit flips tested per file.
 const FLIPS: usize = 12;
 
-fn options(folder: &Path, ip: std::net::IpAddr) -> Options {
-    let mut options = Options::new("alone", folder.to_owned(), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+fn options(directory: &Path, ip: std::net::IpAddr) -> Options {
+    let mut options = Options::new("alone", directory.to_owned(), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
     options.initial_cluster = vec![("alone".to_owned(), format!("http://{ip}:2380"))];
     // Purge the log early, so that replaying it cannot repair the state.
     (options.flush_entries, options.keep_entries) = (50, 50);
@@ -48,10 +48,10 @@ fn put(number: usize) -> pb::PutRequest {
 }
 
 /// Waits until no file under a directory is open. A database keeps changing its files until its last reference is dropped.
-async fn closed(folder: &Path) {
+async fn closed(directory: &Path) {
     let is_open = || {
         let mut open = fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
-        open.any(|file| file.starts_with(folder))
+        open.any(|file| file.starts_with(directory))
     };
     let waiting = async {
         while is_open() {
@@ -84,27 +84,28 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// The state's `CURRENT`, `MANIFEST` and SST files, relative to the data directory.
-fn files(folder: &Path) -> Vec<PathBuf> {
+fn files(directory: &Path) -> Vec<PathBuf> {
     let within =
-        |folder: &Path| fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
-    let all = within(&folder.join("state")).into_iter().flat_map(|path| if path.is_dir() { within(&path) } else { vec![path] });
+        |directory: &Path| fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
+    let all =
+        within(&directory.join("state")).into_iter().flat_map(|path| if path.is_dir() { within(&path) } else { vec![path] });
     let is_read = |file: &PathBuf| {
         let name = file.file_name().unwrap().to_string_lossy();
         name == "CURRENT" || name.starts_with("MANIFEST") || name.ends_with(".sst")
     };
-    all.filter(is_read).map(|file| file.strip_prefix(folder).unwrap().to_owned()).collect()
+    all.filter(is_read).map(|file| file.strip_prefix(directory).unwrap().to_owned()).collect()
 }
 
 /// The state's SST files.
-fn tables(folder: &Path) -> Vec<PathBuf> {
-    files(folder).into_iter().filter(|file| file.extension().is_some()).collect()
+fn tables(directory: &Path) -> Vec<PathBuf> {
+    files(directory).into_iter().filter(|file| file.extension().is_some()).collect()
 }
 
 /// Flips a bit in the middle of the largest SST file.
-fn damage_a_value(folder: &Path) {
+fn damage_a_value(directory: &Path) {
     // A running member may compact and delete SST files concurrently.
-    let open = |table: PathBuf| fs::File::options().read(true).write(true).open(folder.join(table)).ok();
-    let table = tables(folder).into_iter().filter_map(open).max_by_key(|table| table.metadata().unwrap().len()).unwrap();
+    let open = |table: PathBuf| fs::File::options().read(true).write(true).open(directory.join(table)).ok();
+    let table = tables(directory).into_iter().filter_map(open).max_by_key(|table| table.metadata().unwrap().len()).unwrap();
     let (middle, mut byte) = (table.metadata().unwrap().len() / 2, [0]);
     table.read_exact_at(&mut byte, middle).unwrap();
     table.write_all_at(&[byte[0] ^ 1], middle).unwrap();
@@ -112,14 +113,14 @@ fn damage_a_value(folder: &Path) {
 
 /// Starts a member on corrupt files, reads every key and waits until the files are closed. Returns whether the corruption was
 /// detected.
-async fn notices(folder: &Path, ip: std::net::IpAddr) -> bool {
-    let is_noticed = refuses(folder, ip).await;
-    closed(folder).await;
+async fn notices(directory: &Path, ip: std::net::IpAddr) -> bool {
+    let is_noticed = refuses(directory, ip).await;
+    closed(directory).await;
     is_noticed
 }
 
-async fn refuses(folder: &Path, ip: std::net::IpAddr) -> bool {
-    let member = match Service::start(options(folder, ip)).await {
+async fn refuses(directory: &Path, ip: std::net::IpAddr) -> bool {
+    let member = match Service::start(options(directory, ip)).await {
         Ok(handle) => Running(handle),
         Err(error @ StartError::Listen { .. }) => panic!("the member before has kept its port: {error}"),
         Err(_) => return true,
@@ -143,22 +144,22 @@ async fn refuses(folder: &Path, ip: std::net::IpAddr) -> bool {
 }
 
 /// Creates the data directory of a single member with all keys flushed.
-async fn fill(folder: &Path, ip: std::net::IpAddr) {
-    let member = Running(Service::start(options(folder, ip)).await.unwrap());
+async fn fill(directory: &Path, ip: std::net::IpAddr) {
+    let member = Running(Service::start(options(directory, ip)).await.unwrap());
     tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
     for number in 0..KEYS {
         member.put(put(number)).await.unwrap();
     }
     member.defragment().await.unwrap();
     drop(member);
-    closed(folder).await;
-    assert!(!tables(folder).is_empty(), "no SST files were written");
+    closed(directory).await;
+    assert!(!tables(directory).is_empty(), "no SST files were written");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_file_is_detected_and_no_sst_files_are_deleted() {
-    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
-    let whole = folder.path().join("whole");
+    let (directory, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let whole = directory.path().join("whole");
     fill(&whole, ip).await;
     let mut damaged = PathBuf::new();
     for lost in files(&whole).into_iter().chain(["identity", "state", "log"].map(PathBuf::from)) {
@@ -180,8 +181,8 @@ async fn missing_file_is_detected_and_no_sst_files_are_deleted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_state_is_detected_and_never_served() {
-    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
-    let whole = folder.path().join("whole");
+    let (directory, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let whole = directory.path().join("whole");
     fill(&whole, ip).await;
     let (files, mut noticed) = (files(&whole), 0);
     for file in &files {
@@ -217,8 +218,8 @@ async fn snapshot_does_not_spread_corruption() {
     };
     tokio::time::timeout(3 * DEADLINE, writing).await.unwrap();
     cluster.member(leader).defragment().await.unwrap();
-    let folder = cluster.folder.path().join(format!("m{leader}"));
-    damage_a_value(&folder);
+    let directory = cluster.directory.path().join(format!("m{leader}"));
+    damage_a_value(&directory);
 
     cluster.start_member(behind).await;
     let (damaged, revision) = (cluster.member(leader).clone(), cluster.member(leader).revision());
@@ -254,7 +255,7 @@ async fn ready_returns_error_if_member_fails_during_startup() {
     for member in 0..3 {
         cluster.stop_member(member).await;
     }
-    let damaged = cluster.folder.path().join("m0");
+    let damaged = cluster.directory.path().join("m0");
     closed(&damaged).await;
     damage_a_value(&damaged);
     let member = Running(Service::start(options(&damaged, own_address())).await.unwrap());
@@ -265,16 +266,16 @@ async fn ready_returns_error_if_member_fails_during_startup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_member_rejects_previous_members_log_in_wal_dir() {
-    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let (directory, ip) = (tempfile::tempdir().unwrap(), own_address());
     let start = |data: &str| {
-        Service::start(Options { log_dir: Some(folder.path().join("log")), ..options(&folder.path().join(data), ip) })
+        Service::start(Options { log_dir: Some(directory.path().join("log")), ..options(&directory.path().join(data), ip) })
     };
     let first = Running(start("first").await.unwrap());
     tokio::time::timeout(DEADLINE, first.ready()).await.unwrap().unwrap();
     drop(first);
-    closed(folder.path()).await;
+    closed(directory.path()).await;
     assert!(matches!(start("second").await.map(Running), Err(StartError::LogOfAnother(_))));
-    closed(folder.path()).await;
+    closed(directory.path()).await;
     let again = Running(start("first").await.unwrap());
     tokio::time::timeout(DEADLINE, again.ready()).await.unwrap().unwrap();
 }
@@ -282,18 +283,18 @@ async fn new_member_rejects_previous_members_log_in_wal_dir() {
 /// Only etcd's tools need the WAL mirror.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_starts_when_wal_mirror_cannot_be_created() {
-    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
-    fs::create_dir(folder.path().join("member")).unwrap();
-    fs::write(folder.path().join("member/wal"), "in the way").unwrap();
-    let member = Running(Service::start(Options { transcript: Some(5), ..options(folder.path(), ip) }).await.unwrap());
+    let (directory, ip) = (tempfile::tempdir().unwrap(), own_address());
+    fs::create_dir(directory.path().join("member")).unwrap();
+    fs::write(directory.path().join("member/wal"), "in the way").unwrap();
+    let member = Running(Service::start(Options { transcript: Some(5), ..options(directory.path(), ip) }).await.unwrap());
     tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
     member.put(pb::PutRequest { key: "a".into(), ..Default::default() }).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn initial_corrupt_check_does_not_wait_for_absent_peers() {
-    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
-    let mut options = Options { initial_corrupt_check: true, ..options(folder.path(), ip) };
+    let (directory, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let mut options = Options { initial_corrupt_check: true, ..options(directory.path(), ip) };
     for other in ["second", "third"] {
         options.initial_cluster.push((other.to_owned(), format!("http://{}:2380", own_address())));
     }
@@ -312,7 +313,7 @@ async fn until(mut has_worked: impl AsyncFnMut() -> bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_recovers_when_corrupt_member_is_replaced() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let places = [own_address(), own_address(), own_address(), own_address()];
     let (name, url) = (|number: usize| format!("m{number}"), |number: usize| format!("http://{}:2380", places[number]));
     let of = |number: usize, cluster: [usize; 3]| Options {
@@ -320,7 +321,7 @@ async fn cluster_recovers_when_corrupt_member_is_replaced() {
         initial_cluster: cluster.map(|member| (name(member), url(member))).to_vec(),
         // Otherwise adding a member requires the others to have been reachable for several seconds.
         strict_reconfig_check: false,
-        ..options(&folder.path().join(name(number)), places[number])
+        ..options(&directory.path().join(name(number)), places[number])
     };
     let start = async |options: Options| Running(Box::pin(Service::start(options)).await.unwrap());
     let first = start(of(0, [0, 1, 2])).await;
@@ -330,7 +331,7 @@ async fn cluster_recovers_when_corrupt_member_is_replaced() {
         until(async || first.put(put(number)).await.is_ok()).await;
     }
     first.defragment().await.unwrap();
-    let (gone, data) = (first.member_id(), folder.path().join(name(0)));
+    let (gone, data) = (first.member_id(), directory.path().join(name(0)));
     drop(first);
     closed(&data).await;
     damage_a_value(&data);

@@ -206,8 +206,8 @@ fn client_port(handle: &Running) -> SocketAddr {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_on_client_and_peer_ports_does_not_affect_clients() {
     let before = panics();
-    let folder = tempfile::tempdir().unwrap();
-    let handle = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let handle = member(&directory).await;
     let clients = client_port(&handle);
     let peers = SocketAddr::new(clients.ip(), 2380);
     // A slow client that never completes its request.
@@ -223,8 +223,8 @@ async fn garbage_on_client_and_peer_ports_does_not_affect_clients() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_grpc_requests_do_not_affect_other_clients() {
     let before = panics();
-    let folder = tempfile::tempdir().unwrap();
-    let handle = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let handle = member(&directory).await;
     let peers = format!("http://{}:2380", client_port(&handle).ip());
     let peers = Channel::from_shared(peers).unwrap().connect_lazy();
     let clients = channel(&handle).await;
@@ -250,8 +250,8 @@ async fn malformed_grpc_requests_do_not_affect_other_clients() {
 /// An accepted request must still decode when nested in a log entry, or no member could ever apply it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deeply_nested_txn_is_applied_or_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let handle = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let handle = member(&directory).await;
     let mut client = pb::kv_client::KvClient::new(channel(&handle).await);
     let mut nested = pb::PutRequest { key: "deep".into(), ..Default::default() }.into_op();
     for depth in 1..64 {
@@ -267,8 +267,8 @@ async fn deeply_nested_txn_is_applied_or_rejected() {
 /// Arbitrary method names must not create unbounded metric label values.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_methods_share_one_metric_label() {
-    let folder = tempfile::tempdir().unwrap();
-    let handle = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let handle = member(&directory).await;
     let channel = channel(&handle).await;
     for number in 0..100 {
         for path in ["etcdserverpb.Invented{}/Put", "etcdserverpb.KV/Invented{}", "grpc.invented{}/Check", "Invented{}/Put"] {

@@ -17,7 +17,7 @@ pub struct Cluster {
     pub tls: TlsFiles,
     pub addresses: Vec<(SocketAddr, SocketAddr)>,
     pub members: Vec<Option<Running>>,
-    pub folder: tempfile::TempDir,
+    pub directory: tempfile::TempDir,
     pub certificates_name_users: bool,
     /// Storage quota for members started after this is set.
     pub quota_bytes: u64,
@@ -34,12 +34,12 @@ impl Cluster {
 
     /// Creates a cluster without starting any member.
     pub fn planned(size: usize) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let addresses: Vec<_> = (0..size).map(|_| own_address()).collect();
-        let tls = certificates(folder.path(), &addresses);
+        let tls = certificates(directory.path(), &addresses);
         let addresses = addresses.into_iter().map(|ip| (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380))).collect();
         let members = (0..size).map(|_| None).collect();
-        Self { folder, tls, addresses, members, certificates_name_users: false, quota_bytes: 0 }
+        Self { directory, tls, addresses, members, certificates_name_users: false, quota_bytes: 0 }
     }
 
     pub async fn start_member(&mut self, member: usize) {
@@ -54,7 +54,7 @@ impl Cluster {
     pub fn options(&self, member: usize) -> Options {
         let name = |member: usize| format!("m{member}");
         let (client, peer) = self.addresses[member];
-        let mut options = Options::new(&name(member), self.folder.path().join(name(member)), client, peer);
+        let mut options = Options::new(&name(member), self.directory.path().join(name(member)), client, peer);
         let all = self.addresses.iter().enumerate();
         options.initial_cluster = all.map(|(member, (_, peer))| (name(member), format!("https://{peer}"))).collect();
         options.advertise_client_urls = vec![format!("https://{client}")];

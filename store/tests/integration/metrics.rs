@@ -82,18 +82,18 @@ fn put(key: &str, bytes: usize) -> pb::PutRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_etcd_metrics_are_exported_and_reflect_activity() {
-    let folder = tempfile::tempdir().unwrap();
-    let handle = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let handle = member(&directory).await;
     let mut client = KvClient::new(channel(&handle).await);
-    let asked = |revision| {
+    let read_at = |revision| {
         let mut request = Request::new(pb::RangeRequest { key: "k".into(), revision, ..Default::default() });
         request.metadata_mut().insert("client-api-version", "3.6".parse().unwrap());
         request
     };
     client.put(put("k", 99)).await.unwrap();
     client.put(put("k", 9)).await.unwrap();
-    client.range(asked(0)).await.unwrap();
-    client.range(asked(77)).await.unwrap_err();
+    client.range(read_at(0)).await.unwrap();
+    client.range(read_at(77)).await.unwrap_err();
     client.compact(pb::CompactionRequest { revision: 3, physical: true }).await.unwrap();
     MaintenanceClient::new(channel(&handle).await).hash(pb::HashRequest {}).await.unwrap();
     handle.lease_grant(pb::LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap();
@@ -131,8 +131,8 @@ async fn all_etcd_metrics_are_exported_and_reflect_activity() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_counts_as_slow_until_client_has_read_all_events() {
     const EVENTS: usize = 400;
-    let folder = tempfile::tempdir().unwrap();
-    let handle = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let handle = member(&directory).await;
     for _ in 0..EVENTS {
         handle.put(put("k", 8 << 10)).await.unwrap();
     }
@@ -144,17 +144,17 @@ async fn watch_counts_as_slow_until_client_has_read_all_events() {
     let requests = futures::StreamExt::chain(futures::stream::iter([create]), futures::stream::pending());
     let watching = WatchClient::new(within(narrow.connect()).await.unwrap()).watch(requests).await;
     let mut answers = watching.unwrap().into_inner();
-    let figures = async || {
+    let metrics = async || {
         let page = http_get(&handle, "/metrics").await;
         ["slow_watcher_total", "pending_events_total"].map(|name| metric_value(&page, &format!("etcd_debugging_mvcc_{name}")))
     };
-    let waiting = async { while !matches!(figures().await, [slow, pending] if slow > 0.0 && pending > 0.0) {} };
+    let waiting = async { while !matches!(metrics().await, [slow, pending] if slow > 0.0 && pending > 0.0) {} };
     within(waiting).await;
     let mut read = 0;
     while read < EVENTS {
         read += within(answers.message()).await.unwrap().unwrap().events.len();
     }
-    let all_read = async { while figures().await != [0.0, 0.0] {} };
+    let all_read = async { while metrics().await != [0.0, 0.0] {} };
     within(all_read).await;
     let page = http_get(&handle, "/metrics").await;
     let name = "grpc_server_msg_sent_total{grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}";

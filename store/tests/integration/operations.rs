@@ -28,8 +28,8 @@ fn addresses() -> (SocketAddr, SocketAddr) {
     (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380))
 }
 
-fn options(name: &str, folder: &Path, at: (SocketAddr, SocketAddr), cluster: &[(&str, SocketAddr)]) -> Options {
-    let mut options = Options::new(name, folder.join(name), at.0, at.1);
+fn options(name: &str, directory: &Path, at: (SocketAddr, SocketAddr), cluster: &[(&str, SocketAddr)]) -> Options {
+    let mut options = Options::new(name, directory.join(name), at.0, at.1);
     options.initial_cluster = cluster.iter().map(|(name, peer)| ((*name).to_owned(), format!("http://{peer}"))).collect();
     options.advertise_client_urls = vec![format!("http://{}", at.0)];
     options.bcrypt_cost = 4;
@@ -67,16 +67,16 @@ async fn until<T, F: Future<Output = Option<T>>>(mut look: impl FnMut() -> F) ->
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn added_member_becomes_voter_and_original_member_is_removed() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let (first, second) = (addresses(), addresses());
-    let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
+    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
     a.put(put("k", "1")).await.unwrap();
     let url = format!("http://{}", second.1);
     let added = a.member_add(vec![url.clone()], false, 1).await.unwrap();
     // Adding a voter that has not started does not break the quorum.
     a.put(put("k", "2")).await.unwrap();
     assert_eq!(a.member_add(vec![url.clone()], false, 2).await, Err(Error::MemberNotEnoughStarted));
-    let mut joining = options("b", folder.path(), second, &[("a", first.1), ("b", second.1)]);
+    let mut joining = options("b", directory.path(), second, &[("a", first.1), ("b", second.1)]);
     joining.initial_cluster_state = ClusterState::Existing;
     let b = start(joining.clone()).await;
     assert_eq!(b.member_id(), added.id);
@@ -103,13 +103,13 @@ async fn added_member_becomes_voter_and_original_member_is_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_is_promoted_once_it_has_caught_up() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let (first, second) = (addresses(), addresses());
-    let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
+    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
     let learner = a.member_add(vec![format!("http://{}", second.1)], true, 1).await.unwrap();
     assert_eq!(a.member_change(Change::Promote(learner.id)).await, Err(Error::LearnerNotReady));
     assert_eq!(a.member_change(Change::Promote(a.member_id())).await, Err(Error::MemberNotLearner));
-    let mut joining = options("b", folder.path(), second, &[("a", first.1), ("b", second.1)]);
+    let mut joining = options("b", directory.path(), second, &[("a", first.1), ("b", second.1)]);
     joining.initial_cluster_state = ClusterState::Existing;
     let b = start(joining).await;
     assert!(b.is_learner());
@@ -135,8 +135,8 @@ async fn a_learner_is_promoted_once_it_has_caught_up() {
 }
 
 /// Saves a member's snapshot; returns its path and contents.
-async fn saved(member: SocketAddr, folder: &Path) -> (PathBuf, Vec<u8>) {
-    let file = folder.join("snapshot.db");
+async fn saved(member: SocketAddr, directory: &Path) -> (PathBuf, Vec<u8>) {
+    let file = directory.join("snapshot.db");
     let client = backup::Client { endpoint: format!("http://{member}"), ..Default::default() };
     client.save(&file).await.unwrap();
     let bytes = std::fs::read(&file).unwrap();
@@ -145,9 +145,9 @@ async fn saved(member: SocketAddr, folder: &Path) -> (PathBuf, Vec<u8>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_restores_into_a_new_cluster() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let first = addresses();
-    let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
+    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
     let lease = a.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap().id;
     a.put(put("k", "1")).await.unwrap();
     a.put(pb::PutRequest { lease, ..put("k", "2") }).await.unwrap();
@@ -156,7 +156,7 @@ async fn snapshot_restores_into_a_new_cluster() {
     let channel = Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
     let user = pb::AuthUserAddRequest { name: "u".into(), password: "secret".into(), ..Default::default() };
     pb::auth_client::AuthClient::new(channel).user_add(user).await.unwrap();
-    let (file, bytes) = saved(first.0, folder.path()).await;
+    let (file, bytes) = saved(first.0, directory.path()).await;
     let found = backup::status(&file, false).unwrap();
     assert_eq!((found.revision, found.total_keys, found.version.as_str()), (a.revision(), 1, "3.6.0"));
     assert_eq!(bytes.len() % 512, 32, "etcdctl expects a 32-byte checksum after whole 512-byte blocks");
@@ -165,7 +165,7 @@ async fn snapshot_restores_into_a_new_cluster() {
     let second = addresses();
     let id = |token: &str| identity::member_id(&[format!("http://{}", second.1)], token);
     let token = (0..).map(|number| format!("t{number}")).find(|token| id(token) < a.member_id()).unwrap();
-    let mut restored = options("n", folder.path(), second, &[("n", second.1)]);
+    let mut restored = options("n", directory.path(), second, &[("n", second.1)]);
     restored.initial_cluster_token = token;
     let as_it_was = backup::RestoreOptions { bump_revision: Some(0), ..Default::default() };
     backup::restore(&file, as_it_was, &restored).unwrap();
@@ -182,7 +182,7 @@ async fn snapshot_restores_into_a_new_cluster() {
     n.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
     assert_eq!(get(&n, "k").await, None, "revoking the restored lease deletes its key");
     let third = addresses();
-    let later = options("later", folder.path(), third, &[("later", third.1)]);
+    let later = options("later", directory.path(), third, &[("later", third.1)]);
     backup::restore(&file, backup::RestoreOptions { bump_revision: Some(1000), ..Default::default() }, &later).unwrap();
     let later = start(later).await;
     assert_eq!((later.revision(), get(&later, "k").await.as_deref()), (a.revision() + 1000, Some("2")));
@@ -193,14 +193,14 @@ async fn snapshot_restores_into_a_new_cluster() {
 /// A restored cluster has different member IDs than a cluster bootstrapped at the same URLs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_member_that_lost_its_data_is_rejected_as_bootstrapped() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let first = addresses();
-    let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
-    let (file, _) = saved(first.0, folder.path()).await;
+    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
+    let (file, _) = saved(first.0, directory.path()).await;
     a.shutdown().await;
     let places = [addresses(), addresses()];
     let cluster = [("b", places[0].1), ("c", places[1].1)];
-    let [b, c] = ["b", "c"].map(|name| options(name, folder.path(), places[usize::from(name == "c")], &cluster));
+    let [b, c] = ["b", "c"].map(|name| options(name, directory.path(), places[usize::from(name == "c")], &cluster));
     for options in [&b, &c] {
         let restored = Options { initial_cluster_token: "restored".into(), ..options.clone() };
         backup::restore(&file, Default::default(), &restored).unwrap();
@@ -210,29 +210,29 @@ async fn restored_member_that_lost_its_data_is_rejected_as_bootstrapped() {
     let member = format!("member {:x} has already been bootstrapped", lost.member_id());
     lost.shutdown().await;
     drop(lost);
-    std::fs::remove_dir_all(folder.path().join("c")).unwrap();
+    std::fs::remove_dir_all(directory.path().join("c")).unwrap();
     // Retry until the old member's ports are released.
     let begun = until(|| async {
-        let said =
+        let message =
             Service::start(c.clone()).await.map_or_else(|error| error.to_string(), |_| "it started as a new member".to_owned());
-        Some(said).filter(|said| !said.contains("cannot listen"))
+        Some(message).filter(|message| !message.contains("cannot listen"))
     });
-    let said = begun.await;
-    assert!(said.contains(&member), "{said}");
+    let message = begun.await;
+    assert!(message.contains(&member), "{message}");
 }
 
 /// Operators rely on this to recover a cluster in place, one member at a time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_with_new_token_bootstraps_while_old_members_still_run() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let places = [addresses(), addresses()];
     let cluster = [("a", places[0].1), ("b", places[1].1)];
-    let [a, b] = ["a", "b"].map(|name| options(name, folder.path(), places[usize::from(name == "b")], &cluster));
+    let [a, b] = ["a", "b"].map(|name| options(name, directory.path(), places[usize::from(name == "b")], &cluster));
     let (a, old) = tokio::join!(start(a), start(b.clone()));
     until(|| async { a.members().iter().all(|member| !member.client_ur_ls.is_empty()).then_some(()) }).await;
     old.shutdown().await;
     drop(old);
-    std::fs::remove_dir_all(folder.path().join("b")).unwrap();
+    std::fs::remove_dir_all(directory.path().join("b")).unwrap();
     let new = Options { initial_cluster_token: "new".into(), ..b };
     // Retry until the old member's ports are released.
     let begun = until(|| async {
@@ -244,13 +244,13 @@ async fn member_with_new_token_bootstraps_while_old_members_still_run() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_leaves_no_temporary_files() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let first = addresses();
-    let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
+    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
     a.put(put("k", "1")).await.unwrap();
     let channel = Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
     let mut client = pb::maintenance_client::MaintenanceClient::new(channel);
-    let files = || std::fs::read_dir(folder.path().join("a/state")).unwrap().count();
+    let files = || std::fs::read_dir(directory.path().join("a/state")).unwrap().count();
     let before = files();
     let mut parts = client.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
     let part = parts.message().await.unwrap().unwrap();
@@ -263,14 +263,14 @@ async fn snapshot_leaves_no_temporary_files() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_rejects_corrupt_or_truncated_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let first = addresses();
-    let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
+    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
     a.put(put("k", "1")).await.unwrap();
-    let (file, bytes) = saved(first.0, folder.path()).await;
+    let (file, bytes) = saved(first.0, directory.path()).await;
     let refused = |bytes: &[u8]| {
         std::fs::write(&file, bytes).unwrap();
-        let new = options("b", folder.path(), first, &[("b", first.1)]);
+        let new = options("b", directory.path(), first, &[("b", first.1)]);
         backup::restore(&file, Default::default(), &new).unwrap_err();
         assert!(!new.data_dir.exists(), "a failed restore leaves no data directory");
         backup::status(&file, false).unwrap_err()
@@ -288,9 +288,9 @@ async fn restore_rejects_corrupt_or_truncated_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_over_quota_are_rejected_until_space_is_freed() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let first = addresses();
-    let mut small = options("a", folder.path(), first, &[("a", first.1)]);
+    let mut small = options("a", directory.path(), first, &[("a", first.1)]);
     small.quota_bytes = 10_000;
     let a = start(small).await;
     let value = "v".repeat(1000);
@@ -317,9 +317,9 @@ async fn writes_over_quota_are_rejected_until_space_is_freed() {
 /// Simulates a crash after the member wrote its identity but before it wrote the initial membership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_killed_during_bootstrap_can_restart() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let first = addresses();
-    let options = options("a", folder.path(), first, &[("a", first.1)]);
+    let options = options("a", directory.path(), first, &[("a", first.1)]);
     std::fs::create_dir(&options.data_dir).unwrap();
     identity::begin(&options.data_dir, &identity::of_new(&options).unwrap()).unwrap();
     start(options).await;
@@ -327,9 +327,9 @@ async fn member_killed_during_bootstrap_can_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn role_permissions_are_enforced() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let first = addresses();
-    let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
+    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
     let channel = Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
     let mut auth = pb::auth_client::AuthClient::new(channel.clone());
     for name in ["root", "u"] {
@@ -374,17 +374,17 @@ async fn role_permissions_are_enforced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn force_new_cluster_keeps_data_and_drops_other_members() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let (first, second) = (addresses(), addresses());
     let cluster = [("a", first.1), ("b", second.1)];
-    let other = Running(Service::start(options("b", folder.path(), second, &cluster)).await.unwrap());
-    let a = start(options("a", folder.path(), first, &cluster)).await;
+    let other = Running(Service::start(options("b", directory.path(), second, &cluster)).await.unwrap());
+    let a = start(options("a", directory.path(), first, &cluster)).await;
     a.put(put("k", "1")).await.unwrap();
     a.shutdown().await;
     other.shutdown().await;
     // The files stay locked until the handle is dropped.
     drop(a);
-    let mut alone = options("a", folder.path(), first, &cluster);
+    let mut alone = options("a", directory.path(), first, &cluster);
     alone.force_new_cluster = true;
     let a = start(alone).await;
     assert_eq!(get(&a, "k").await.as_deref(), Some("1"));
@@ -395,10 +395,10 @@ async fn force_new_cluster_keeps_data_and_drops_other_members() {
 /// A restarted member serves no reads, not even serializable ones, until it has caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_member_serves_only_after_catching_up() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let ports = [addresses(), addresses(), addresses()];
     let cluster = [("a", ports[0].1), ("b", ports[1].1), ("c", ports[2].1)];
-    let member = |at: usize| options(cluster[at].0, folder.path(), ports[at], &cluster);
+    let member = |at: usize| options(cluster[at].0, directory.path(), ports[at], &cluster);
     let (a, b, c) = tokio::join!(start(member(0)), start(member(1)), start(member(2)));
     c.put(put("k", "old")).await.unwrap();
     c.shutdown().await;
@@ -423,9 +423,9 @@ async fn restarted_member_serves_only_after_catching_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http_endpoints_and_json_gateway_share_the_grpc_port() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let first = addresses();
-    let mut extensive = options("a", folder.path(), first, &[("a", first.1)]);
+    let mut extensive = options("a", directory.path(), first, &[("a", first.1)]);
     extensive.extensive_metrics = true;
     let a = start(extensive).await;
     // JSON omits zero values, and etcd clients expect these fields to be present.
@@ -485,9 +485,9 @@ async fn http_request(address: SocketAddr, request: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regranted_lease_id_gets_a_new_deadline() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let first = addresses();
-    let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
+    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
     a.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 1 }).await.unwrap();
     // Grant the ID again as soon as the first lease expires.
     until(|| async { a.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 60 }).await.ok() }).await;

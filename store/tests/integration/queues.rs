@@ -18,8 +18,8 @@ use crate::common::Running;
 use crate::single_member::within;
 
 /// Starts a member and opens a channel to it.
-async fn member(folder: &tempfile::TempDir) -> (Running, Channel) {
-    let handle = crate::single_member::member(folder).await;
+async fn member(directory: &tempfile::TempDir) -> (Running, Channel) {
+    let handle = crate::single_member::member(directory).await;
     let channel = crate::single_member::channel(&handle).await;
     (handle, channel)
 }
@@ -30,8 +30,8 @@ async fn lease(handle: &Handle) -> i64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn released_lock_is_acquired_by_next_waiter() {
-    let folder = tempfile::tempdir().unwrap();
-    let (handle, channel) = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let (handle, channel) = member(&directory).await;
     let (first, second) = (lease(&handle).await, lease(&handle).await);
     let lock = |lease| {
         let mut client = LockClient::new(channel.clone());
@@ -60,8 +60,8 @@ async fn released_lock_is_acquired_by_next_waiter() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn election_leader_can_proclaim_and_resign() {
-    let folder = tempfile::tempdir().unwrap();
-    let (handle, channel) = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let (handle, channel) = member(&directory).await;
     let mut client = ElectionClient::new(channel.clone());
     let about = || LeaderRequest { name: "chair".into() };
     let none = client.leader(about()).await.unwrap_err();
@@ -85,8 +85,8 @@ async fn election_leader_can_proclaim_and_resign() {
 /// the stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_progress_revision_never_decreases() {
-    let folder = tempfile::tempdir().unwrap();
-    let (handle, channel) = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let (handle, channel) = member(&directory).await;
     let (requests, stream) = mpsc::channel(16);
     let ask = |request| {
         let requests = requests.clone();
@@ -125,8 +125,8 @@ async fn stream_progress_revision_never_decreases() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_watch_receives_progress_notifications() {
-    let folder = tempfile::tempdir().unwrap();
-    let (handle, channel) = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let (handle, channel) = member(&directory).await;
     let create = pb::WatchCreateRequest { key: "k".into(), progress_notify: true, ..Default::default() };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests = tokio_stream::StreamExt::chain(tokio_stream::once(request), tokio_stream::pending());

@@ -50,13 +50,13 @@ struct Cluster {
     places: Vec<IpAddr>,
     doors: Vec<watch::Sender<Vec<IpAddr>>>,
     members: Vec<Running>,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl Cluster {
     /// Starts three members whose proxies all block the members in `refused`.
     async fn start(refused: &[usize]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let name = |member: usize| format!("m{member}");
         let places: Vec<_> = (0..3).map(|_| own_address()).collect();
         let at = |port| places.iter().map(move |ip| SocketAddr::new(*ip, port));
@@ -67,12 +67,12 @@ impl Cluster {
         }
         let mut members = Vec::new();
         for (number, (client, peer)) in at(2379).zip(at(2380)).enumerate() {
-            let mut options = Options::new(&name(number), folder.path().join(name(number)), client, peer);
+            let mut options = Options::new(&name(number), directory.path().join(name(number)), client, peer);
             options.initial_cluster = at(2381).enumerate().map(|(other, door)| (name(other), format!("http://{door}"))).collect();
             options.peer_address = Some(peer.ip());
             members.push(Running(Service::start(options).await.unwrap()));
         }
-        Self { places, doors, members, _folder: folder }
+        Self { places, doors, members, _directory: directory }
     }
 
     /// Writes through a member, retrying because a write can fail during a leader change.
@@ -136,12 +136,12 @@ async fn removed_member_is_notified_even_if_the_others_stop() {
 /// The member's address is mistakenly configured as the third member of another cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_ignores_leader_of_another_cluster() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let [own, first, second] = [own_address(), own_address(), own_address()];
     let start = async |name: &str, cluster: &[(&str, IpAddr)]| {
         let place = cluster.iter().find(|(member, _)| *member == name).unwrap().1;
         let [client, peer] = [2379, 2380].map(|port| SocketAddr::new(place, port));
-        let mut options = Options::new(name, folder.path().join(name), client, peer);
+        let mut options = Options::new(name, directory.path().join(name), client, peer);
         let url = |(name, place): &(&str, IpAddr)| ((*name).to_owned(), format!("http://{}", SocketAddr::new(*place, 2380)));
         options.initial_cluster = cluster.iter().map(url).collect();
         Running(Service::start(options).await.unwrap())
@@ -167,12 +167,12 @@ async fn member_ignores_leader_of_another_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_removal_completes_after_request_is_cancelled() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let places = [("a", own_address()), ("b", own_address())];
     let url = |ip: IpAddr| format!("http://{ip}:2380");
     let options = |number: usize| {
         let (name, ip) = places[number];
-        let mut options = Options::new(name, folder.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+        let mut options = Options::new(name, directory.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
         options.initial_cluster = places[..=number].iter().map(|(name, ip)| ((*name).to_owned(), url(*ip))).collect();
         // Keep the first member as leader throughout.
         options.election = (DEADLINE, 2 * DEADLINE);
@@ -207,11 +207,11 @@ async fn channel(ip: IpAddr) -> Channel {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_is_dialed_at_its_updated_peer_url() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let [first, wrong, right] = [own_address(), own_address(), own_address()];
     let url = |ip: IpAddr| format!("http://{ip}:2380");
     let options = |name: &str, ip: IpAddr| {
-        let mut options = Options::new(name, folder.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+        let mut options = Options::new(name, directory.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
         options.initial_cluster = vec![("a".to_owned(), url(first))];
         // Keep the first member as leader throughout.
         options.election = (DEADLINE, 2 * DEADLINE);

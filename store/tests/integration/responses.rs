@@ -19,8 +19,8 @@ use crate::single_member::within;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_are_listed_in_the_order_in_which_they_were_granted() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let mut granted = Vec::new();
     for _ in 0..10 {
         granted.push(member.lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap().id);
@@ -32,8 +32,8 @@ async fn leases_are_listed_in_the_order_in_which_they_were_granted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_preserves_hash_at_its_revision() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     for _ in 0..3 {
         for value in ["a", "b", "c"] {
             let put = pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() };
@@ -50,8 +50,8 @@ async fn compaction_preserves_hash_at_its_revision() {
 /// The expected values come from etcd 3.6.14 after the same requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hash_kv_matches_etcd() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let put = |key: &'static str, value: &'static str| {
         Request::RequestPut(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() })
     };
@@ -93,8 +93,8 @@ async fn hash_kv_matches_etcd() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn activating_alarm_type_none_has_no_effect() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let alarm = |action: AlarmAction, alarm: pb::AlarmType| {
         member.alarm(pb::AlarmRequest { action: action.into(), member_id: 7, alarm: alarm.into() })
     };
@@ -105,8 +105,8 @@ async fn activating_alarm_type_none_has_no_effect() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_list_and_nested_txn_headers_have_no_revision() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let put = Request::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() });
     let range = Request::RequestRange(pb::RangeRequest { key: "k".into(), ..Default::default() });
     let of = |request| pb::TxnRequest { success: vec![pb::RequestOp { request: Some(request) }], ..Default::default() };
@@ -121,9 +121,9 @@ async fn member_list_and_nested_txn_headers_have_no_revision() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cors_headers_are_sent_only_for_allowed_origins() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let member =
-        crate::single_member::member_with(&folder, |options| options.origins = Some(vec!["http://a:1".to_owned()])).await;
+        crate::single_member::member_with(&directory, |options| options.origins = Some(vec!["http://a:1".to_owned()])).await;
     let ask = async |method: &str, path: &str, origin: &str| {
         let mut stream = tokio::net::TcpStream::connect(member.client_address().to_string()).await.unwrap();
         let request = format!("{method} {path} HTTP/1.1\r\nHost: a\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n");
@@ -139,8 +139,8 @@ async fn cors_headers_are_sent_only_for_allowed_origins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_and_hash_reflect_writes_and_defragment_preserves_hash() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member_with(&folder, |options| options.quota_bytes = 1 << 30).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member_with(&directory, |options| options.quota_bytes = 1 << 30).await;
     let mut client = MaintenanceClient::new(crate::single_member::channel(&member).await);
     let mut hashes = Vec::new();
     for value in ["a", "b"] {
@@ -160,12 +160,12 @@ async fn status_and_hash_reflect_writes_and_defragment_preserves_hash() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_reflection_lists_services_and_returns_descriptors() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let mut client = ServerReflectionClient::new(crate::single_member::channel(&member).await);
-    let questions = [MessageRequest::ListServices(String::new()), MessageRequest::FileContainingSymbol("etcdserverpb.KV".into())];
-    let questions = questions.map(|question| ServerReflectionRequest { host: String::new(), message_request: Some(question) });
-    let mut answers = within(client.server_reflection_info(futures::stream::iter(questions))).await.unwrap().into_inner();
+    let requests = [MessageRequest::ListServices(String::new()), MessageRequest::FileContainingSymbol("etcdserverpb.KV".into())];
+    let requests = requests.map(|request| ServerReflectionRequest { host: String::new(), message_request: Some(request) });
+    let mut answers = within(client.server_reflection_info(futures::stream::iter(requests))).await.unwrap().into_inner();
     let answer = within(answers.message()).await.unwrap().unwrap().message_response;
     let Some(MessageResponse::ListServicesResponse(listed)) = &answer else { panic!("{answer:?}") };
     for name in ["KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth"].map(|name| format!("etcdserverpb.{name}")) {
@@ -178,10 +178,11 @@ async fn grpc_reflection_lists_services_and_returns_descriptors() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn configured_request_limits_are_enforced() {
-    let folder = tempfile::tempdir().unwrap();
-    let member =
-        crate::single_member::member_with(&folder, |options| (options.txn_operations_max, options.request_bytes_max) = (2, 2000))
-            .await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member_with(&directory, |options| {
+        (options.txn_operations_max, options.request_bytes_max) = (2, 2000);
+    })
+    .await;
     let mut client = KvClient::new(crate::single_member::channel(&member).await);
     let put =
         |key: u8, bytes: usize| pb::PutRequest { key: vec![key].into(), value: vec![0; bytes].into(), ..Default::default() };

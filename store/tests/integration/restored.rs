@@ -14,12 +14,12 @@ use crate::common::{Running, own_address};
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Returns options for the members of one cluster, each with its own address.
-fn cluster(folder: &Path, names: &[&str]) -> Vec<Options> {
+fn cluster(directory: &Path, names: &[&str]) -> Vec<Options> {
     let places: Vec<_> = names.iter().map(|name| ((*name).to_owned(), own_address())).collect();
     let peer = |ip| SocketAddr::new(ip, 2380);
     let members: Vec<_> = places.iter().map(|(name, ip)| (name.clone(), format!("http://{}", peer(*ip)))).collect();
     let options = |(name, ip): &(String, IpAddr)| {
-        let mut options = Options::new(name, folder.join(name), SocketAddr::new(*ip, 2379), peer(*ip));
+        let mut options = Options::new(name, directory.join(name), SocketAddr::new(*ip, 2379), peer(*ip));
         options.initial_cluster.clone_from(&members);
         options
     };
@@ -46,14 +46,14 @@ fn put(key: &'static str) -> pb::PutRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_restores_never_reuse_a_revision() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = start(&cluster(folder.path(), &["first"])).await;
+    let directory = tempfile::tempdir().unwrap();
+    let first = start(&cluster(directory.path(), &["first"])).await;
     first[0].put(put("k")).await.unwrap();
-    let mut file = folder.path().join("snapshot.db");
+    let mut file = directory.path().join("snapshot.db");
     save(&first[0], &file).await;
     let mut seen = first[0].put(put("lost")).await.unwrap().header.unwrap().revision;
     for names in [["a", "b"], ["c", "d"], ["e", "f"], ["g", "h"]] {
-        let members = cluster(folder.path(), &names);
+        let members = cluster(directory.path(), &names);
         // Members are restored independently, at different times.
         members.iter().for_each(|options| drop(backup::restore(&file, Default::default(), options).unwrap()));
         let running = start(&members).await;
@@ -87,10 +87,10 @@ enum Divergence {
 const ODDITIES: [Divergence; 3] = [Divergence::Value, Divergence::FewerRevisions, Divergence::MoreRevisions];
 
 /// Restores three members with matching logs, of which the third has a different state.
-async fn with_an_odd_one(folder: &Path, oddity: Divergence) -> Vec<Options> {
+async fn with_an_odd_one(directory: &Path, oddity: Divergence) -> Vec<Options> {
     const VALUE: &[u8] = b"what all should have";
-    let (file, other) = (folder.join("snapshot.db"), folder.join("other.db"));
-    let first = start(&cluster(folder, &["first"])).await;
+    let (file, other) = (directory.join("snapshot.db"), directory.join("other.db"));
+    let first = start(&cluster(directory, &["first"])).await;
     first[0].put(pb::PutRequest { value: VALUE.into(), ..put("k") }).await.unwrap();
     save(&first[0], &file).await;
     let mut bytes = std::fs::read(&file).unwrap();
@@ -102,7 +102,7 @@ async fn with_an_odd_one(folder: &Path, oddity: Divergence) -> Vec<Options> {
         Divergence::FewerRevisions => (&file, 4),
         Divergence::MoreRevisions => (&file, 6),
     };
-    let members = cluster(folder, &["a", "b", "odd"]);
+    let members = cluster(directory, &["a", "b", "odd"]);
     for (options, (file, bump)) in members.iter().zip([(&file, 5), (&file, 5), odd]) {
         backup::restore(file, backup::RestoreOptions { skip_hash_check: true, bump_revision: Some(bump) }, options).unwrap();
     }
@@ -124,8 +124,8 @@ async fn named(member: &Running) -> Vec<pb::AlarmMember> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_triggers_corruption_check() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = with_an_odd_one(folder.path(), Divergence::Value).await;
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = with_an_odd_one(directory.path(), Divergence::Value).await;
     members.iter_mut().for_each(|options| options.compaction_check_interval = Some(Duration::ZERO));
     let running = start(&members).await;
     let revision = running[0].put(put("more")).await.unwrap().header.unwrap().revision;
@@ -141,8 +141,8 @@ async fn compaction_triggers_corruption_check() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_down_during_compaction_is_checked_when_it_returns() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = with_an_odd_one(folder.path(), Divergence::Value).await;
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = with_an_odd_one(directory.path(), Divergence::Value).await;
     members.iter_mut().for_each(|options| options.compaction_check_interval = Some(Duration::ZERO));
     let running = start(&members[..2]).await;
     let revision = running[0].put(put("more")).await.unwrap().header.unwrap().revision;
@@ -159,8 +159,8 @@ async fn member_down_during_compaction_is_checked_when_it_returns() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn periodic_check_identifies_divergent_member_without_writes() {
     for oddity in ODDITIES {
-        let folder = tempfile::tempdir().unwrap();
-        let mut members = with_an_odd_one(folder.path(), oddity).await;
+        let directory = tempfile::tempdir().unwrap();
+        let mut members = with_an_odd_one(directory.path(), oddity).await;
         members.iter_mut().for_each(|options| options.corrupt_check_interval = Duration::from_millis(50));
         let running = start(&members).await;
         let alarm = pb::AlarmMember { member_id: running[2].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
@@ -172,8 +172,8 @@ async fn periodic_check_identifies_divergent_member_without_writes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn divergent_member_fails_initial_corrupt_check() {
     for oddity in ODDITIES {
-        let folder = tempfile::tempdir().unwrap();
-        let members = with_an_odd_one(folder.path(), oddity).await;
+        let directory = tempfile::tempdir().unwrap();
+        let members = with_an_odd_one(directory.path(), oddity).await;
         let running = start(&members[..2]).await;
         let started = Service::start(Options { initial_corrupt_check: true, ..members[2].clone() }).await.map(Running);
         assert!(matches!(started, Err(StartError::Inconsistent)), "{oddity:?}");
@@ -183,8 +183,8 @@ async fn divergent_member_fails_initial_corrupt_check() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_compactions_and_restarts_raise_no_false_corrupt_alarm() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = cluster(folder.path(), &["a", "b", "c"]);
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = cluster(directory.path(), &["a", "b", "c"]);
     for options in &mut members {
         (options.corrupt_check_interval, options.initial_corrupt_check) = (Duration::from_millis(1), true);
     }

@@ -22,9 +22,9 @@ fn file(path: &Path, tls: bool) -> EndpointUrl {
 }
 
 /// Options for a single member with a TCP peer listener.
-fn alone(folder: &Path, client: EndpointUrl) -> Options {
+fn alone(directory: &Path, client: EndpointUrl) -> Options {
     let peer = std::net::SocketAddr::new(own_address(), 2380);
-    let mut options = Options::new("a", folder.join("a"), client, peer);
+    let mut options = Options::new("a", directory.join("a"), client, peer);
     options.initial_cluster = vec![("a".to_owned(), format!("http://{peer}"))];
     options
 }
@@ -80,13 +80,13 @@ async fn until_gone(paths: &[&Path]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_are_served_on_unix_sockets_alongside_tcp() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let (first, http, metrics) =
-        (folder.path().join("localhost:2379"), folder.path().join("http"), folder.path().join("metrics"));
+        (directory.path().join("localhost:2379"), directory.path().join("http"), directory.path().join("metrics"));
     // A member that was killed left its socket behind.
     drop(std::os::unix::net::UnixListener::bind(&first).unwrap());
     let port = std::net::SocketAddr::new(own_address(), 2379);
-    let mut options = alone(folder.path(), file(&first, false));
+    let mut options = alone(directory.path(), file(&first, false));
     options.listen_client.push(port.into());
     options.listen_client_http = vec![file(&http, false)];
     options.listen_metrics = vec![file(&metrics, false)];
@@ -115,10 +115,10 @@ async fn clients_are_served_on_unix_sockets_alongside_tcp() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unusable_socket_path_fails_startup_with_actionable_error() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("s");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("s");
     let refusal = |path: PathBuf| {
-        let options = alone(folder.path(), file(&path, false));
+        let options = alone(directory.path(), file(&path, false));
         async {
             let refused: Result<_, StartError> = Service::start(options).await;
             format!("{:#}", anyhow::Error::from(refused.err().unwrap()))
@@ -126,32 +126,32 @@ async fn unusable_socket_path_fails_startup_with_actionable_error() {
     };
     std::fs::write(&path, "precious").unwrap();
     let expected = "cannot listen for clients on";
-    let told = refusal(path.clone()).await;
-    assert!(told.starts_with(expected) && told.contains("not a socket: move it away"), "{told}");
+    let message = refusal(path.clone()).await;
+    assert!(message.starts_with(expected) && message.contains("not a socket: move it away"), "{message}");
     std::fs::remove_file(&path).unwrap();
     let other = std::os::unix::net::UnixListener::bind(&path).unwrap();
-    let told = refusal(path.clone()).await;
-    assert!(told.contains("another process is listening on the socket: stop it"), "{told}");
+    let message = refusal(path.clone()).await;
+    assert!(message.contains("another process is listening on the socket: stop it"), "{message}");
     drop(other);
-    let told = refusal(folder.path().join("none/s")).await;
-    assert!(told.contains("its directory must exist"), "{told}");
-    let told = refusal(folder.path().join("s".repeat(108))).await;
-    assert!(told.contains("at most 107 bytes"), "{told}");
+    let message = refusal(directory.path().join("none/s")).await;
+    assert!(message.contains("its directory must exist"), "{message}");
+    let message = refusal(directory.path().join("s".repeat(108))).await;
+    assert!(message.contains("at most 107 bytes"), "{message}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_members_replicate_over_unix_sockets_with_and_without_tls() {
     for tls in [false, true] {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let scheme = if tls { "unixs" } else { "unix" };
-        let files = certificates(folder.path(), &["peer", "client"]);
+        let files = certificates(directory.path(), &["peer", "client"]);
         let names = ["a", "b", "c"];
-        let place = |name: &str, socket: &str| folder.path().join(name).join(socket);
+        let place = |name: &str, socket: &str| directory.path().join(name).join(socket);
         let mut members = Vec::new();
         for name in names {
-            std::fs::create_dir(folder.path().join(name)).unwrap();
+            std::fs::create_dir(directory.path().join(name)).unwrap();
             let (client, peer) = (file(&place(name, "client"), false), file(&place(name, "peer:2380"), false));
-            let mut options = Options::new(name, folder.path().join(name).join("data"), client, peer);
+            let mut options = Options::new(name, directory.path().join(name).join("data"), client, peer);
             let url = |name: &str| (name.to_owned(), format!("{scheme}://{}", place(name, "peer:2380").display()));
             options.initial_cluster = names.map(url).to_vec();
             if tls {
@@ -172,7 +172,7 @@ async fn three_members_replicate_over_unix_sockets_with_and_without_tls() {
             cacert: cacert.then(|| files.ca.clone()).flatten(),
             identity: cacert.then(|| (files.cert.clone(), files.key.clone())),
         };
-        let saved = folder.path().join("saved");
+        let saved = directory.path().join("saved");
         saver(scheme, tls).save(&saved).await.unwrap();
         assert!(backup::status(&saved, false).unwrap().total_keys >= 3);
         if tls {

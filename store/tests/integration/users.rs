@@ -30,12 +30,12 @@ use crate::single_member::{channel, within};
 const TIMES: usize = 20;
 
 /// Starts `count` members and opens a channel to each. The leader comes first.
-async fn members(folder: &tempfile::TempDir, count: usize, auth_token: &str) -> Vec<(Running, Channel)> {
+async fn members(directory: &tempfile::TempDir, count: usize, auth_token: &str) -> Vec<(Running, Channel)> {
     let places: Vec<_> = (0..count).map(|number| (format!("m{number}"), own_address())).collect();
     let mut members = Vec::new();
     for (name, ip) in &places {
         let at = |port| SocketAddr::new(*ip, port);
-        let mut options = Options::new(name, folder.path().join(name), at(2379), at(2380));
+        let mut options = Options::new(name, directory.path().join(name), at(2379), at(2380));
         options.initial_cluster = places.iter().map(|(name, ip)| (name.clone(), format!("http://{ip}:2380"))).collect();
         options.auth_token = auth_token.to_owned();
         options.bcrypt_cost = 4;
@@ -91,8 +91,8 @@ async fn begin_watch(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_and_tokens_are_immediately_visible_on_other_members() {
-    let folder = tempfile::tempdir().unwrap();
-    let members = members(&folder, 2, "simple").await;
+    let directory = tempfile::tempdir().unwrap();
+    let members = members(&directory, 2, "simple").await;
     let [(_, first), (_, second)] = members.as_slice() else { panic!("{}", members.len()) };
     let (mut here, mut there) = (AuthClient::new(first.clone()), AuthClient::new(second.clone()));
     for number in 0..TIMES {
@@ -121,8 +121,8 @@ async fn users_and_tokens_are_immediately_visible_on_other_members() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_token_rejects_watch_but_keeps_stream_open() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let way = channel(&member).await;
     enable_auth(&way).await;
     let mut stream = watches(&way, "letters.7").await;
@@ -136,8 +136,8 @@ async fn invalid_token_rejects_watch_but_keeps_stream_open() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn auth_status_requires_admin_once_auth_is_enabled() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_member, way) = members(&folder, 1, "simple").await.remove(0);
+    let directory = tempfile::tempdir().unwrap();
+    let (_member, way) = members(&directory, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
     assert!(!auth.auth_status(pb::AuthStatusRequest {}).await.unwrap().into_inner().enabled);
     enable_auth(&way).await;
@@ -152,11 +152,11 @@ async fn auth_status_requires_admin_once_auth_is_enabled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jwt_with_old_auth_revision_allows_admin_requests_but_not_key_access() {
-    let folder = tempfile::tempdir().unwrap();
-    let key = folder.path().join("key");
+    let directory = tempfile::tempdir().unwrap();
+    let key = directory.path().join("key");
     std::fs::write(&key, "a secret of the members").unwrap();
     let auth_token = format!("jwt,sign-method=HS256,priv-key={}", key.display());
-    let (_member, way) = members(&folder, 1, &auth_token).await.remove(0);
+    let (_member, way) = members(&directory, 1, &auth_token).await.remove(0);
     enable_auth(&way).await;
     let token = token(&way).await;
     for name in ["r", "s"] {
@@ -174,31 +174,31 @@ async fn jwt_with_old_auth_revision_allows_admin_requests_but_not_key_access() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn serializable_read_with_stale_token_needs_no_quorum_after_auth_disable() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = members(&folder, 2, "simple").await;
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = members(&directory, 2, "simple").await;
     let (other, _) = members.remove(1);
     let (member, way) = members.remove(0);
     enable_auth(&way).await;
     let token = token(&way).await;
     AuthClient::new(way.clone()).auth_disable(with_token(&token, pb::AuthDisableRequest {})).await.unwrap();
-    let asked_in_vain = || {
+    let failed_requests = || {
         let (mut registry, mut page) = (prometheus_client::registry::Registry::default(), String::new());
         member.register_metrics(&mut registry);
         prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();
         page.lines().find(|line| line.contains("slow_read_indexes_total ")).unwrap().to_owned()
     };
-    let before = asked_in_vain();
+    let before = failed_requests();
     // Break the quorum.
     drop(other);
     let read = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     KvClient::new(way).range(with_token(&token, read)).await.unwrap();
-    assert_eq!(asked_in_vain(), before);
+    assert_eq!(failed_requests(), before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changing_to_empty_password_disables_password_login() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_member, way) = members(&folder, 1, "simple").await.remove(0);
+    let directory = tempfile::tempdir().unwrap();
+    let (_member, way) = members(&directory, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
     let user =
         pb::AuthUserAddRequest { name: "u".into(), password: "p".into(), hashed_password: "x".into(), ..Default::default() };
@@ -217,8 +217,8 @@ async fn changing_to_empty_password_disables_password_login() {
 async fn password_can_be_changed_by_supplying_a_hash() {
     // The bcrypt hash of `U*U`, in base64.
     const HASH: &str = "JDJiJDA1JENDQ0NDQ0NDQ0NDQ0NDQ0NDQ0NDQy5FNVlQTzlrbXl1Ukd5aDBYb3VRWWI0WU1KS3Z5T2VX";
-    let folder = tempfile::tempdir().unwrap();
-    let (_member, way) = members(&folder, 1, "simple").await.remove(0);
+    let directory = tempfile::tempdir().unwrap();
+    let (_member, way) = members(&directory, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
     enable_auth(&way).await;
     let token = token(&way).await;
@@ -236,8 +236,8 @@ async fn password_can_be_changed_by_supplying_a_hash() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn password_login_of_no_password_user_returns_specific_error() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_member, way) = members(&folder, 1, "simple").await.remove(0);
+    let directory = tempfile::tempdir().unwrap();
+    let (_member, way) = members(&directory, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
     let options = Some(kontiki_proto::authpb::UserAddOptions { no_password: true });
     auth.user_add(pb::AuthUserAddRequest { name: "u".into(), options, ..Default::default() }).await.unwrap();
@@ -249,8 +249,8 @@ async fn password_login_of_no_password_user_returns_specific_error() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_relock_does_not_release_held_lock() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_member, way) = members(&folder, 1, "simple").await.remove(0);
+    let directory = tempfile::tempdir().unwrap();
+    let (_member, way) = members(&directory, 1, "simple").await.remove(0);
     let (mut auth, mut locks, mut keys) =
         (AuthClient::new(way.clone()), LockClient::new(way.clone()), KvClient::new(way.clone()));
     LeaseClient::new(way.clone()).lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap();
@@ -293,14 +293,14 @@ async fn post(member: &Running, files: &TlsFiles, path: &str, body: &str) -> Str
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_rejects_common_name_authentication() {
-    let folder = tempfile::tempdir().unwrap();
-    let files = crate::certificates::certificates(folder.path(), &["localhost"]);
+    let directory = tempfile::tempdir().unwrap();
+    let files = crate::certificates::certificates(directory.path(), &["localhost"]);
     let secure = |options: &mut Options| {
         *options = options.clone().with_client_tls(files.clone());
         options.certificates_name_users = true;
         options.bcrypt_cost = 4;
     };
-    let member = crate::single_member::member_with(&folder, secure).await;
+    let member = crate::single_member::member_with(&directory, secure).await;
     for (path, body) in [
         ("auth/user/add", r#"{"name":"root","password":"secret"}"#),
         ("auth/role/add", r#"{"name":"root"}"#),

@@ -18,7 +18,7 @@ const NEW: LogVersion = LogVersion::NEWEST;
 
 /// The members' addresses. The first `founders` bootstrap the cluster; the others join it.
 struct Plan {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     addresses: Vec<IpAddr>,
     founders: usize,
 }
@@ -26,7 +26,7 @@ struct Plan {
 impl Plan {
     fn new(founders: usize, joining: usize) -> Self {
         let addresses = (0..founders + joining).map(|_| own_address()).collect();
-        Self { folder: tempfile::tempdir().unwrap(), addresses, founders }
+        Self { directory: tempfile::tempdir().unwrap(), addresses, founders }
     }
 
     fn url(&self, member: usize) -> String {
@@ -42,7 +42,7 @@ impl Plan {
             flush_entries: 50,
             keep_entries: 10,
             log_version,
-            ..Options::new(&name, self.folder.path().join(&name), at(2379), at(2380))
+            ..Options::new(&name, self.directory.path().join(&name), at(2379), at(2380))
         }
     }
 

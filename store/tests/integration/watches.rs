@@ -78,8 +78,8 @@ fn revisions(answer: &pb::WatchResponse) -> Vec<i64> {
 async fn watch_receives_its_events_before_progress_that_covers_them() {
     const WRITERS: usize = 4;
     const PUTS: usize = 250;
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let single = (0..20).map(|number| (format!("k/{number}"), String::new()));
     let wide = [("k/1", "k/2"), ("k/15", "k/3"), ("k/", "k0"), ("other", "")].map(|(key, end)| (key.to_owned(), end.to_owned()));
     let wanted: Vec<_> = single.chain(wide).collect();
@@ -94,32 +94,32 @@ async fn watch_receives_its_events_before_progress_that_covers_them() {
         written
     }));
     let listening = async {
-        let (mut heard, mut progress) = (vec![Vec::new(); wanted.len()], 0);
+        let (mut received, mut progress) = (vec![Vec::new(); wanted.len()], 0);
         stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         while progress < last {
             let answer = stream.next().await;
             if let Ok(id) = usize::try_from(answer.watch_id) {
                 assert!(revisions(&answer)[0] > progress, "{answer:?} after progress {progress}");
-                heard[id].extend(revisions(&answer));
+                received[id].extend(revisions(&answer));
             } else {
                 progress = answer.header.unwrap().revision;
                 stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
             }
         }
-        heard
+        received
     };
-    let (written, heard) = tokio::join!(writing, listening);
+    let (written, received) = tokio::join!(writing, listening);
     let written: BTreeMap<i64, String> = written.into_iter().flatten().collect();
-    for ((start, end), heard) in wanted.iter().zip(heard) {
+    for ((start, end), received) in wanted.iter().zip(received) {
         let own = written.iter().filter(|(_, key)| *key == start || (start..end).contains(key));
-        assert_eq!(heard, own.map(|(revision, _)| *revision).collect::<Vec<_>>(), "{start} to {end}");
+        assert_eq!(received, own.map(|(revision, _)| *revision).collect::<Vec<_>>(), "{start} to {end}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_watch_survives_compaction_of_unrelated_history() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let notified = pb::WatchCreateRequest { progress_notify: true, ..watch("quiet", "") };
     let mut stream = Stream::of(&member, vec![notified]).await;
     // Exceed the in-memory history.
@@ -154,8 +154,8 @@ fn is_starved(member: &Handle) -> bool {
 async fn stalled_watch_receives_all_events_or_a_compaction_error() {
     const PUTS: i64 = 50;
     for (bytes, is_in_memory) in [(64 << 10, true), (256 << 10, false)] {
-        let folder = tempfile::tempdir().unwrap();
-        let member = crate::single_member::member(&folder).await;
+        let directory = tempfile::tempdir().unwrap();
+        let member = crate::single_member::member(&directory).await;
         let narrow =
             Channel::from_shared(format!("http://{}", member.client_address())).unwrap().initial_stream_window_size(1 << 16);
         let mut stream = Stream::over(within(narrow.connect()).await.unwrap(), vec![watch("key", "")]).await;
@@ -189,8 +189,8 @@ async fn stalled_watch_receives_all_events_or_a_compaction_error() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_watch_keeps_its_id_and_start_revision_until_canceled() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let later = pb::WatchCreateRequest { start_revision: member.revision() + 3, ..watch("a", "") };
     let mut stream = Stream::of(&member, vec![later, watch("b", "")]).await;
     stream.ask(RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id: 1, ..watch("c", "") }));
@@ -204,8 +204,8 @@ async fn idle_watch_keeps_its_id_and_start_revision_until_canceled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_gets_requested_id_or_next_free_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let mut stream = Stream::of(&member, vec![]).await;
     for (watch_id, key, given) in [(1, "a", 1), (0, "b", 0), (0, "c", 2), (70, "d", 70)] {
         stream.ask(RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id, ..watch(key, "") }));
@@ -225,8 +225,8 @@ async fn watch_gets_requested_id_or_next_free_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_honors_event_filters_and_prev_kv() {
     use EventType::{Delete, Put};
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let (made, changed) = (put(&member, "k", 1).await, put(&member, "k", 2).await);
     let (removed, again) = (delete(&member, "k", "").await, put(&member, "k", 3).await);
     // Each expected event is (type, revision, length of the previous value).
@@ -235,17 +235,17 @@ async fn watch_honors_event_filters_and_prev_kv() {
         let wanted = pb::WatchCreateRequest { start_revision: made, filters, prev_kv, ..watch("k", "") };
         let mut stream = Stream::of(&member, vec![wanted]).await;
         stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         loop {
             let answer = stream.next().await;
             if answer.watch_id == -1 {
                 break;
             }
             for event in answer.events {
-                heard.push((event.r#type(), event.kv.unwrap().mod_revision, event.prev_kv.map(|before| before.value.len())));
+                received.push((event.r#type(), event.kv.unwrap().mod_revision, event.prev_kv.map(|before| before.value.len())));
             }
         }
-        assert_eq!(heard, expected, "{filter:?}");
+        assert_eq!(received, expected, "{filter:?}");
     };
     check(None, false, &[(Put, made, None), (Put, changed, None), (Delete, removed, None), (Put, again, None)]).await;
     check(Some(FilterType::Nodelete), true, &[(Put, made, None), (Put, changed, Some(1)), (Put, again, None)]).await;
@@ -254,9 +254,9 @@ async fn watch_honors_event_filters_and_prev_kv() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_revision_is_fragmented_only_on_request() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     // A fragment may exceed the request size limit by 512 KiB.
-    let member = crate::single_member::member_with(&folder, |options| options.request_bytes_max = 400 << 10).await;
+    let member = crate::single_member::member_with(&directory, |options| options.request_bytes_max = 400 << 10).await;
     for number in 0..5 {
         put(&member, &format!("k/{number}"), 350 << 10).await;
     }
@@ -275,8 +275,8 @@ async fn large_revision_is_fragmented_only_on_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_watch_is_rejected_with_reason_and_stream_stays_open() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let (gone, revision) = (put(&member, "k", 1).await, put(&member, "k", 1).await);
     member.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
     let from = |start_revision| pb::WatchCreateRequest { start_revision, ..watch("k", "") };
@@ -300,8 +300,8 @@ async fn invalid_watch_is_rejected_with_reason_and_stream_stays_open() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_at_watch_limit_rejects_new_watches_until_one_is_canceled() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member(&directory).await;
     let mut stream = Stream::of(&member, (0..10_000).map(|number| watch(&format!("k/{number}"), "")).collect()).await;
     stream.ask(RequestUnion::CreateRequest(watch("more", "")));
     let refused = stream.next().await;
@@ -315,8 +315,8 @@ async fn stream_at_watch_limit_rejects_new_watches_until_one_is_canceled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn zero_progress_interval_uses_the_default() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member_with(&folder, |options| options.watch_progress_interval = Duration::ZERO).await;
+    let directory = tempfile::tempdir().unwrap();
+    let member = crate::single_member::member_with(&directory, |options| options.watch_progress_interval = Duration::ZERO).await;
     let mut stream = Stream::of(&member, vec![pb::WatchCreateRequest { progress_notify: true, ..watch("k", "") }]).await;
     for _ in 0..20 {
         let written = put(&member, "k", 1).await;
@@ -327,9 +327,10 @@ async fn zero_progress_interval_uses_the_default() {
 /// A watch can start ahead of the member's revision when a client resumes it on a lagging member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn progress_notification_never_rewinds_watch_before_its_start() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let member =
-        crate::single_member::member_with(&folder, |options| options.watch_progress_interval = Duration::from_millis(100)).await;
+        crate::single_member::member_with(&directory, |options| options.watch_progress_interval = Duration::from_millis(100))
+            .await;
     let known = member.revision() + 2;
     let from = |start_revision| pb::WatchCreateRequest { start_revision, progress_notify: true, ..watch("quiet", "") };
     let mut stream = Stream::of(&member, vec![from(known + 1), from(0)]).await;
@@ -348,10 +349,10 @@ async fn progress_notification_never_rewinds_watch_before_its_start() {
 }
 
 /// Starts two members, both of which are needed for a quorum.
-async fn pair(folder: &tempfile::TempDir) -> (Running, Running) {
+async fn pair(directory: &tempfile::TempDir) -> (Running, Running) {
     let places = ["a", "b"].map(|name| (name, own_address()));
     let start = async |(name, ip): (&str, std::net::IpAddr)| {
-        let mut options = Options::new(name, folder.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+        let mut options = Options::new(name, directory.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
         options.initial_cluster = places.iter().map(|(name, ip)| ((*name).to_owned(), format!("http://{ip}:2380"))).collect();
         Running(Service::start(options).await.unwrap())
     };
@@ -385,8 +386,8 @@ async fn require_leader_requests_fail_on_member_without_quorum() {
     let is_no_leader = |status: Status| {
         assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
     };
-    let folder = tempfile::tempdir().unwrap();
-    let (member, other) = pair(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let (member, other) = pair(&directory).await;
     let way = crate::single_member::channel(&member).await;
     let mut patient = Stream::of(&member, vec![]).await;
     let (mut watches, silence) = (WatchClient::new(way.clone()), futures::stream::pending::<pb::WatchRequest>);

@@ -106,15 +106,15 @@ impl Cluster {
     pub fn ask<E: Display>(
         &mut self,
         number: usize,
-        question: impl Future<Output = Result<i64, E>> + Send + 'static,
+        request: impl Future<Output = Result<i64, E>> + Send + 'static,
     ) -> Result<i64, String> {
-        let told: Arc<Mutex<Option<Result<i64, String>>>> = Arc::default();
-        let slot = told.clone();
+        let result: Arc<Mutex<Option<Result<i64, String>>>> = Arc::default();
+        let slot = result.clone();
         self.members[number].spawn(async move {
-            let answer = question.await.map_err(|error| error.to_string());
+            let answer = request.await.map_err(|error| error.to_string());
             *slot.lock() = Some(answer);
         });
-        self.until("answer", |_| told.lock().take())?
+        self.until("answer", |_| result.lock().take())?
     }
 
     pub fn grant(&mut self, number: usize, ttl: i64) -> Result<i64, String> {

@@ -90,9 +90,12 @@ fn hold_back(random: &mut StdRng, members: usize, one: usize, from_ms: u64, sche
     let until = from_ms + random.random_range(400..1500);
     for peer in (0..members).filter(|peer| *peer != one) {
         let silent = from_ms + random.random_range(5..20);
-        let heard = until + random.random_range(0..20);
+        let delivered_at = until + random.random_range(0..20);
         schedule.extend([(from_ms, Fault::Cut(peer, one)), (silent, Fault::Cut(one, peer))]);
-        schedule.extend([(heard, Fault::Heal(peer, one)), (heard + random.random_range(20..200), Fault::Heal(one, peer))]);
+        schedule.extend([
+            (delivered_at, Fault::Heal(peer, one)),
+            (delivered_at + random.random_range(20..200), Fault::Heal(one, peer)),
+        ]);
     }
 }
 

@@ -62,10 +62,10 @@ impl Member {
     /// Whether both watchers have received all their events up to `revision`.
     pub fn watchers_caught_up(&self, revision: i64) -> bool {
         let (all, one) = (self.watched.lock(), self.parked.lock());
-        let told = |watched: &Watched| watched.messages.last().map_or(1, |last| last.revision);
+        let last_revision = |watched: &Watched| watched.messages.last().map_or(1, |last| last.revision);
         let last_of_one =
             all.messages.iter().rev().flat_map(|message| message.events.iter().rev()).find(|event| event.key == ONE_KEY);
-        told(&all) == revision && last_of_one.is_none_or(|event| event.revision <= told(&one))
+        last_revision(&all) == revision && last_of_one.is_none_or(|event| event.revision <= last_revision(&one))
     }
 
     /// Creates a member without starting it.
@@ -216,17 +216,17 @@ fn copy_file(from: &Path, to: &Path) -> std::io::Result<()> {
 }
 
 /// The files needed for startup, with their sizes and modification times.
-fn contents(folder: &Path) -> std::io::Result<BTreeMap<PathBuf, (u64, SystemTime)>> {
+fn contents(directory: &Path) -> std::io::Result<BTreeMap<PathBuf, (u64, SystemTime)>> {
     let mut found = BTreeMap::new();
-    let mut folders = vec![PathBuf::new()];
-    while let Some(below) = folders.pop() {
-        for file in std::fs::read_dir(folder.join(&below))? {
+    let mut directories = vec![PathBuf::new()];
+    while let Some(below) = directories.pop() {
+        for file in std::fs::read_dir(directory.join(&below))? {
             let file = file?;
             let name = below.join(file.file_name());
             // The file may have been deleted since it was listed.
             let Ok(about) = file.metadata() else { continue };
             if about.is_dir() {
-                folders.push(name);
+                directories.push(name);
             } else if !(file.file_name() == "LOCK" || file.file_name().to_string_lossy().starts_with("LOG")) {
                 found.insert(name, (about.len(), about.modified()?));
             }

@@ -86,8 +86,8 @@ fn paused_member_does_not_expire_renewed_leases(root: &Path) -> Result<(), Strin
 }
 
 fn rejoining_member_disrupts_leader_only_without_pre_vote(root: &Path) -> Result<(), String> {
-    let unseats = |folder: &str, change: fn(&mut Options)| -> Result<bool, String> {
-        let mut cluster = Cluster::start(&root.join(folder), 3, change)?;
+    let unseats = |directory: &str, change: fn(&mut Options)| -> Result<bool, String> {
+        let mut cluster = Cluster::start(&root.join(directory), 3, change)?;
         let leader = cluster.leader()?;
         let term = cluster.terms()[leader];
         cut_off(&cluster, (leader + 1) % 3);
@@ -113,8 +113,8 @@ fn write_to_partitioned_leader_is_forwarded_or_has_unknown_outcome(root: &Path) 
         cluster.network.heal();
         // A connection attempt that started during the partition times out after five seconds.
         cluster.pass(5000);
-        let told = answers.revisions.lock().clone();
-        demand(told == [wanted], format_args!("after {away_ms} ms the writer was told {told:?}"))?;
+        let acknowledged = answers.revisions.lock().clone();
+        demand(acknowledged == [wanted], format_args!("after {away_ms} ms the writer was told {acknowledged:?}"))?;
     }
     let revision = cluster.handle(0)?.revision();
     demand(revision == 2, format_args!("one write has led to revision {revision}"))
@@ -189,9 +189,10 @@ fn write(cluster: &mut Cluster, number: usize, writers: usize, pause_ms: u64) ->
 /// Checks that each write gets a distinct revision and that every member reaches the last one.
 fn all_have(cluster: &mut Cluster, answers: &Answers) -> Result<(), String> {
     cluster.until("answer to each writer", |_| (answers.revisions.lock().len() == answers.writers).then_some(()))?;
-    let told: Result<BTreeSet<i64>, Error> = answers.revisions.lock().iter().cloned().collect();
-    let told = told.map_err(|error| error.to_string())?;
-    demand(told.len() == answers.writers, "two writers were told the same revision")?;
-    let has_all = |cluster: &Cluster, number| cluster.handle(number).is_ok_and(|handle| Some(&handle.revision()) == told.last());
+    let acknowledged: Result<BTreeSet<i64>, Error> = answers.revisions.lock().iter().cloned().collect();
+    let acknowledged = acknowledged.map_err(|error| error.to_string())?;
+    demand(acknowledged.len() == answers.writers, "two writers were told the same revision")?;
+    let has_all =
+        |cluster: &Cluster, number| cluster.handle(number).is_ok_and(|handle| Some(&handle.revision()) == acknowledged.last());
     cluster.until("agreement", |cluster| (0..cluster.members.len()).all(|number| has_all(cluster, number)).then_some(()))
 }

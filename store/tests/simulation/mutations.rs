@@ -29,8 +29,8 @@ pub struct Mutation {
     pub seed: u64,
 }
 
-const fn store(name: &'static str, mistake: InjectedBug, found_by: &'static [&'static str], seed: u64) -> Mutation {
-    Mutation { name, made: Injection::Store(mistake), found_by, seed }
+const fn store(name: &'static str, bug: InjectedBug, found_by: &'static [&'static str], seed: u64) -> Mutation {
+    Mutation { name, made: Injection::Store(bug), found_by, seed }
 }
 
 pub const MUTATIONS: [Mutation; 16] = [

@@ -41,61 +41,61 @@ pub struct Operator {
     pub pending: Vec<MemberChange>,
     /// Whether the current attempt succeeded; `None` until it completes.
     outcome: Arc<Mutex<Option<bool>>>,
-    asked_ms: Option<u64>,
+    requested_ms: Option<u64>,
 }
 
 impl Operator {
     /// Advances the current change, and returns it if it has just completed.
     pub fn step(&mut self, seed: u64, members: &[Member], trace: &Arc<Trace>) -> Option<MemberChange> {
-        let wish = *self.pending.first()?;
-        if matches!(wish, MemberChange::Remove(_)) && members.last().is_some_and(|joined| joined.handle().is_none()) {
+        let change = *self.pending.first()?;
+        if matches!(change, MemberChange::Remove(_)) && members.last().is_some_and(|joined| joined.handle().is_none()) {
             // A joining member checks the member count against its initial cluster, so it must start before a removal.
             return None;
         }
         let now = trace.now_ms();
-        let said = self.outcome.lock().take();
-        if said == Some(true) {
-            trace.note(format_args!("done: {wish:?}"));
+        let result = self.outcome.lock().take();
+        if result == Some(true) {
+            trace.note(format_args!("done: {change:?}"));
             self.pending.remove(0);
-            self.asked_ms = None;
-            return Some(wish);
+            self.requested_ms = None;
+            return Some(change);
         }
-        let pause = if said == Some(false) { PAUSE_MS } else { REQUEST_TIMEOUT_MS };
-        match self.asked_ms {
-            Some(asked) if now < asked + REQUEST_TIMEOUT_MS && said.is_none() => return None,
-            Some(asked) if now < asked + pause => {
-                *self.outcome.lock() = said;
+        let pause = if result == Some(false) { PAUSE_MS } else { REQUEST_TIMEOUT_MS };
+        match self.requested_ms {
+            Some(started_at) if now < started_at + REQUEST_TIMEOUT_MS && result.is_none() => return None,
+            Some(started_at) if now < started_at + pause => {
+                *self.outcome.lock() = result;
                 return None;
             }
             _ => {}
         }
-        let able = members.iter().filter(|member| member.number != wish.member() && member.handle().is_some());
+        let able = members.iter().filter(|member| member.number != change.member() && member.handle().is_some());
         let able: Vec<&Member> = able.collect();
         let chosen = usize::try_from(mix(seed, now)).unwrap_or(0).checked_rem(able.len())?;
         let (member, handle) = (able[chosen], able[chosen].handle()?);
-        self.asked_ms = Some(now);
+        self.requested_ms = Some(now);
         self.outcome = Arc::default();
-        trace.note(format_args!("member {} receives: {wish:?}", member.number));
-        let (said, trace) = (self.outcome.clone(), trace.clone());
+        trace.note(format_args!("member {} receives: {change:?}", member.number));
+        let (result, trace) = (self.outcome.clone(), trace.clone());
         member.spawn(async move {
-            let done = ask(&handle, wish, now, &trace).await;
-            *said.lock() = Some(done);
+            let done = ask(&handle, change, now, &trace).await;
+            *result.lock() = Some(done);
         });
         None
     }
 }
 
 /// Requests a change through one member; returns whether it is in effect.
-async fn ask(handle: &Handle, wish: MemberChange, now_ms: u64, trace: &Trace) -> bool {
-    let url = format!("http://{}:1", host(wish.member()));
+async fn ask(handle: &Handle, change: MemberChange, now_ms: u64, trace: &Trace) -> bool {
+    let url = format!("http://{}:1", host(change.member()));
     let found = handle.members().into_iter().find(|member| member.peer_ur_ls.contains(&url));
-    let result = match (wish, found) {
+    let result = match (change, found) {
         (MemberChange::Add(_), Some(_)) | (MemberChange::Remove(_), None) => return true,
         (MemberChange::Add(_), None) => handle.member_add(vec![url], false, now_ms.into()).await.map(drop),
         (MemberChange::Remove(_), Some(member)) => handle.member_change(Change::Remove(member.id)).await,
     };
     if let Err(error) = &result {
-        trace.note(format_args!("not done: {wish:?}: {error}"));
+        trace.note(format_args!("not done: {change:?}: {error}"));
     }
     result.is_ok()
 }

@@ -69,8 +69,8 @@ pub fn many(seeds: u64) -> ExitCode {
     let begin = Instant::now();
     let failed: Mutex<Vec<u64>> = Mutex::default();
     run_parallel(seeds, |seed| {
-        if let Err(said) = run(seed) {
-            println!("{said}\nto replay with a trace: make simulate SEED={seed}\n");
+        if let Err(message) = run(seed) {
+            println!("{message}\nto replay with a trace: make simulate SEED={seed}\n");
             failed.lock().push(seed);
         }
     });
@@ -99,8 +99,8 @@ pub fn mutations() -> ExitCode {
 fn find(mutation: &Mutation) -> Option<(u64, &'static str)> {
     (mutation.seed..=MUTATION_SEEDS).chain(1..mutation.seed).find_map(|seed| {
         let output = child(seed, &["--mutation", mutation.name]).ok()?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let named = |check: &&&str| said.lines().any(|line| line.starts_with(&format!("seed {seed} fails: {check}:")));
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        let named = |check: &&&str| printed.lines().any(|line| line.starts_with(&format!("seed {seed} fails: {check}:")));
         mutation.found_by.iter().find(named).map(|check| (seed, *check))
     })
 }
@@ -126,9 +126,9 @@ fn run_parallel(upto: u64, work: impl Fn(u64) + Sync) {
 
 fn run(seed: u64) -> Result<(), String> {
     let first = child(seed, &["--trace"])?;
-    let said = |output: &Output| String::from_utf8_lossy(&output.stdout).lines().rev().take(8).collect::<Vec<_>>().join("\n");
+    let tail = |output: &Output| String::from_utf8_lossy(&output.stdout).lines().rev().take(8).collect::<Vec<_>>().join("\n");
     if !first.status.success() {
-        return Err(format!("{}\n{}", said(&first), String::from_utf8_lossy(&first.stderr)));
+        return Err(format!("{}\n{}", tail(&first), String::from_utf8_lossy(&first.stderr)));
     }
     if seed <= TWICE && child(seed, &["--trace"])?.stdout != first.stdout {
         return Err(format!("seed {seed} fails: determinism: its second run differs from its first"));

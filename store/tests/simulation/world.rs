@@ -119,12 +119,12 @@ pub struct Report {
 }
 
 /// Runs a seed, storing files under `root`.
-pub fn run(seed: u64, mistake: Option<Injection>, root: &Path) -> Report {
+pub fn run(seed: u64, bug: Option<Injection>, root: &Path) -> Report {
     let mut world = World::new(seed, root);
-    match mistake {
-        Some(Injection::Store(mistake)) => kontiki_store::fault::make(mistake),
+    match bug {
+        Some(Injection::Store(bug)) => kontiki_store::fault::make(bug),
         Some(Injection::LyingDisks) => {
-            world.members.iter().for_each(|member| member.disk.ignores_sync.store(true, Ordering::SeqCst))
+            world.members.iter().for_each(|member| member.disk.ignores_sync.store(true, Ordering::SeqCst));
         }
         Some(Injection::Network(forgery)) => world.network.forge(forgery),
         Some(Injection::FastClocks) => world.members.iter_mut().for_each(|member| member.speed *= 2),
@@ -337,31 +337,31 @@ impl World {
     fn check_hashes(&mut self, revision: i64) -> Result<(), String> {
         let deadline = self.trace.now_ms() + AGREE_MS;
         loop {
-            let told = self.hashes()?;
-            let comparable = check::convergence::comparable(&told, revision);
+            let responses = self.hashes()?;
+            let comparable = check::convergence::comparable(&responses, revision);
             if comparable.is_some() || self.trace.now_ms() >= deadline {
-                return check::convergence::check_hashes(&told, comparable.unwrap_or(revision));
+                return check::convergence::check_hashes(&responses, comparable.unwrap_or(revision));
             }
         }
     }
 
     /// Each member's KV hash; `None` for a member that fails or does not respond.
     fn hashes(&mut self) -> Result<Vec<Option<pb::HashKvResponse>>, String> {
-        let mut asked = vec![];
+        let mut calls = vec![];
         for member in self.members.iter().filter(|member| member.belongs && !member.gave_up()) {
-            let told: Arc<Mutex<Option<pb::HashKvResponse>>> = Arc::default();
-            asked.push(told.clone());
+            let result: Arc<Mutex<Option<pb::HashKvResponse>>> = Arc::default();
+            calls.push(result.clone());
             if let Some(handle) = member.handle() {
                 member.spawn(async move {
                     let hashed = handle.hash_kv(0).await.ok();
-                    *told.lock() = hashed;
+                    *result.lock() = hashed;
                 });
             }
         }
         for _ in 0..10 {
             self.step()?;
         }
-        Ok(asked.iter().map(|told| *told.lock()).collect())
+        Ok(calls.iter().map(|result| *result.lock()).collect())
     }
 }
 

@@ -166,16 +166,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
 
     /// The next chunk of the current response, or `None` at its end. An empty chunk represents a HEADERS frame.
     pub async fn next(&mut self) -> Result<Option<&[u8]>, Error> {
-        let piece = loop {
+        let chunk = loop {
             if self.is_ended {
                 return Ok(None);
             }
             match self.take_frame().await? {
-                Some(piece) => break piece,
+                Some(chunk) => break chunk,
                 None => self.receive().await?,
             }
         };
-        Ok(Some(&self.buffer[piece]))
+        Ok(Some(&self.buffer[chunk]))
     }
 
     async fn receive(&mut self) -> Result<(), Error> {
@@ -261,23 +261,23 @@ mod tests {
     #[tokio::test]
     async fn response_is_streamed_in_chunks_between_control_frames() {
         let (ours, mut theirs) = tokio::io::duplex(1 << 20);
-        let mut said = Vec::new();
-        put_frame(&mut said, SETTINGS, 0, 0, &[]);
-        put_frame(&mut said, HEADERS, END_HEADERS, 1, &[0x88]);
-        put_frame(&mut said, DATA, 0, 1, &[7; FRAME_BYTES_MAX]);
-        put_frame(&mut said, PING, 0, 0, b"are you?");
-        put_frame(&mut said, DATA, END_STREAM, 1, b"end");
-        theirs.write_all(&said).await.unwrap();
+        let mut observed = Vec::new();
+        put_frame(&mut observed, SETTINGS, 0, 0, &[]);
+        put_frame(&mut observed, HEADERS, END_HEADERS, 1, &[0x88]);
+        put_frame(&mut observed, DATA, 0, 1, &[7; FRAME_BYTES_MAX]);
+        put_frame(&mut observed, PING, 0, 0, b"are you?");
+        put_frame(&mut observed, DATA, END_STREAM, 1, b"end");
+        theirs.write_all(&observed).await.unwrap();
         let mut connection = Http2::begin(ours, false, "server".to_owned()).await.unwrap();
         connection.call(&Call { method: "GET", path: "/", headers: &[], body: b"", is_open: false }).await.unwrap();
-        let mut pieces = Vec::new();
-        while let Some(piece) = connection.next().await.unwrap() {
-            pieces.push(piece.to_vec());
+        let mut chunks = Vec::new();
+        while let Some(chunk) = connection.next().await.unwrap() {
+            chunks.push(chunk.to_vec());
         }
-        assert_eq!(pieces, [vec![], vec![7; FRAME_BYTES_MAX], b"end".to_vec()]);
+        assert_eq!(chunks, [vec![], vec![7; FRAME_BYTES_MAX], b"end".to_vec()]);
         drop(connection);
-        let mut heard = Vec::new();
-        theirs.read_to_end(&mut heard).await.unwrap();
-        assert!(heard.windows(8).any(|window| window == b"are you?"), "the client acknowledges the server's PING");
+        let mut received = Vec::new();
+        theirs.read_to_end(&mut received).await.unwrap();
+        assert!(received.windows(8).any(|window| window == b"are you?"), "the client acknowledges the server's PING");
     }
 }

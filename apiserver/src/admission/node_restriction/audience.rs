@@ -162,7 +162,7 @@ mod tests {
                 check(handle.server().admission.context(), &request, &token, &pod).await.map_err(|status| status.message);
             match refused {
                 None => assert_eq!(answer, Ok(()), "{audiences}"),
-                Some(why) => assert!(answer.as_ref().is_err_and(|told| told.contains(why)), "{audiences}: {answer:?}"),
+                Some(why) => assert!(answer.as_ref().is_err_and(|reported| reported.contains(why)), "{audiences}: {answer:?}"),
             }
         }
         pod["spec"]["volumes"][1]["csi"]["driver"] = json!("gone");

@@ -178,7 +178,7 @@ impl NodeContext<'_> {
         }
         let name = format!("system:node:{}", self.node);
         match crate::auth::signing_request::parse(text(object, "/spec/request")) {
-            Ok(asked) if asked.common_name == name => Ok(()),
+            Ok(parsed) if parsed.common_name == name => Ok(()),
             Ok(_) => forbid(format!("can only create a node CSR with CN={name}")),
             Err(error) => forbid(format!("unable to parse csr: {error}")),
         }

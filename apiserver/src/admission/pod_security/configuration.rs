@@ -85,14 +85,14 @@ impl Exemptions {
                 if values[..index].contains(value) {
                     return wrong(format!("{path}: Duplicate value: {value:?}"));
                 }
-                let mistakes = match field {
+                let errors = match field {
                     "usernames" if value.is_empty() => vec!["username must not be empty".to_owned()],
                     "usernames" => Vec::new(),
                     "namespaces" => names::dns_label(value),
                     _ => names::dns_subdomain(value),
                 };
-                if !mistakes.is_empty() {
-                    return wrong(format!("{path}: Invalid value: {value:?}: {}", mistakes.join(", ")));
+                if !errors.is_empty() {
+                    return wrong(format!("{path}: Invalid value: {value:?}: {}", errors.join(", ")));
                 }
             }
         }

@@ -154,8 +154,10 @@ impl PodSecurity {
         }
         if self.0.exemptions.namespaces.iter().any(|exempt| exempt == name) {
             if !policy.is_privileged() && policy != self.0.defaults {
-                let told = policy.describe_labels(object);
-                request.warn(format!("namespace {name:?} is exempt from Pod Security, and the policy ({told}) will be ignored"));
+                let description = policy.describe_labels(object);
+                request.warn(format!(
+                    "namespace {name:?} is exempt from Pod Security, and the policy ({description}) will be ignored"
+                ));
             }
             return Ok(());
         }

@@ -120,8 +120,8 @@ impl Policy {
             label("").or_else(|| label("-version")).is_some()
         };
         let modes = [("enforce", self.enforce), ("audit", self.audit), ("warn", self.warn)];
-        let told = modes.iter().filter(|(mode, wanted)| wanted.level != Level::Privileged && is_labelled(mode));
-        told.map(|(mode, wanted)| format!("{mode}={wanted}")).collect::<Vec<_>>().join(", ")
+        let descriptions = modes.iter().filter(|(mode, wanted)| wanted.level != Level::Privileged && is_labelled(mode));
+        descriptions.map(|(mode, wanted)| format!("{mode}={wanted}")).collect::<Vec<_>>().join(", ")
     }
 
     /// Whether all modes are `privileged`, so that no checks apply.

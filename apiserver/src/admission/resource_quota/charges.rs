@@ -57,8 +57,8 @@ impl ChargeQueue {
     /// Charges an object in a batch with all other pending charges. The lock holder evaluates the batch in a spawned task that
     /// survives a client disconnect; otherwise the other requests could be charged twice.
     pub async fn submit(&self, storage: &Storage, namespace: &str, charge: Charge) -> Result<(), Refusal> {
-        let (told, mut answer) = oneshot::channel();
-        self.waiting.lock().push((charge, told));
+        let (sender, mut answer) = oneshot::channel();
+        self.waiting.lock().push((charge, sender));
         let turn = Arc::clone(&self.batch_lock).lock_owned().await;
         let mut verdict = answer.try_recv();
         if matches!(verdict, Err(TryRecvError::Empty)) {
@@ -79,10 +79,10 @@ impl ChargeQueue {
 
 async fn answer_all(storage: &Storage, namespace: &str, waiting: Vec<(Charge, Reply)>) {
     // Skip cancelled requests: they will not store their objects.
-    let (charges, callers): (Vec<_>, Vec<_>) = waiting.into_iter().filter(|(_, told)| !told.is_closed()).unzip();
+    let (charges, callers): (Vec<_>, Vec<_>) = waiting.into_iter().filter(|(_, sender)| !sender.is_closed()).unzip();
     let verdicts = settle(storage, namespace, &charges).await;
-    for (told, verdict) in callers.into_iter().zip(verdicts) {
-        let _ = told.send(verdict);
+    for (sender, verdict) in callers.into_iter().zip(verdicts) {
+        let _ = sender.send(verdict);
     }
 }
 

@@ -89,8 +89,8 @@ async fn extended_pod_token_is_accepted_as_stale_after_an_hour() {
         let headers = bearer(answer["status"]["token"].as_str().unwrap());
         let found = authenticator.authenticate(&Peer::default(), "/", &headers, late).await;
         let note = found.map(|found| found.notes.0);
-        let told = "subject: system:serviceaccount:a:builder, seconds after warning threshold: 3600".to_owned();
-        let expected = if is_known { Ok(vec![(STALE, told)]) } else { Err(Status::unauthorized()) };
+        let expected_text = "subject: system:serviceaccount:a:builder, seconds after warning threshold: 3600".to_owned();
+        let expected = if is_known { Ok(vec![(STALE, expected_text)]) } else { Err(Status::unauthorized()) };
         assert_eq!(note, expected, "{audiences} {seconds}");
     }
 }
@@ -302,8 +302,8 @@ fn fixed(objects: &[(&'static str, &'static str, Value)]) -> Fixed {
 #[tokio::test]
 async fn token_request_ignores_stale_cache() {
     let mut authenticator = authenticator(&[]);
-    let anew = ("serviceaccounts", "builder", json!({"metadata": {"uid": "5"}}));
-    authenticator.objects = Arc::new(Apart(fixed(&[account(), pod("2", "builder")]), fixed(&[anew, pod("6", "builder")])));
+    let recreated = ("serviceaccounts", "builder", json!({"metadata": {"uid": "5"}}));
+    authenticator.objects = Arc::new(Apart(fixed(&[account(), pod("2", "builder")]), fixed(&[recreated, pod("6", "builder")])));
     let reference = json!({"kind": "Pod", "name": "web", "uid": "6"});
     let answer = request(&authenticator, json!({"boundObjectRef": reference})).await.unwrap();
     assert_eq!(answer["metadata"]["uid"], "5");

@@ -80,10 +80,10 @@ mod tests {
 
     use super::*;
 
-    fn identity(folder: &Path, name: &str) -> Arc<ReloadingCert> {
+    fn identity(directory: &Path, name: &str) -> Arc<ReloadingCert> {
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::new(vec![name.to_owned()]).unwrap().self_signed(&key).unwrap();
-        let files = (folder.join(format!("{name}.crt")), folder.join(format!("{name}.key")));
+        let files = (directory.join(format!("{name}.crt")), directory.join(format!("{name}.key")));
         std::fs::write(&files.0, certificate.pem()).unwrap();
         std::fs::write(&files.1, key.serialize_pem()).unwrap();
         ReloadingCert::new(files.0, files.1, Arc::new(rustls::crypto::ring::default_provider())).unwrap()
@@ -91,13 +91,13 @@ mod tests {
 
     #[test]
     fn certificate_is_selected_by_sni_name() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let named = |name: &str, names: &[&str]| SniCertificate {
-            identity: identity(folder.path(), name),
+            identity: identity(directory.path(), name),
             names: names.iter().map(|name| (*name).to_owned()).collect(),
         };
         let by_name = SniResolver {
-            usual: identity(folder.path(), "usual.example"),
+            usual: identity(directory.path(), "usual.example"),
             others: vec![
                 named("public.example", &[]),
                 named("*.wide.example", &[]),

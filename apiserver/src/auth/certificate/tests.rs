@@ -115,11 +115,11 @@ fn no_certificate_authenticates_a_user_without_client_ca() {
 #[test]
 fn added_ca_applies_to_next_connection() {
     let (before, added) = (self::Authority::new("before"), self::Authority::new("added"));
-    let folder = tempfile::tempdir().unwrap();
-    let users = folder.path().join("ca.crt");
+    let directory = tempfile::tempdir().unwrap();
+    let users = directory.path().join("ca.crt");
     let write = |pem: &str| {
-        std::fs::write(folder.path().join("new"), pem).unwrap();
-        std::fs::rename(folder.path().join("new"), &users).unwrap();
+        std::fs::write(directory.path().join("new"), pem).unwrap();
+        std::fs::rename(directory.path().join("new"), &users).unwrap();
     };
     write(&before.pem);
     let followed =

@@ -254,7 +254,7 @@ impl Reader<'_> {
 
     fn program(&mut self, at: &str, expression: &str, environment: &Environment) -> Option<Program> {
         let program = Program::compile(expression, environment).map_err(|issues| format!("compilation failed: {issues}"));
-        let unusable = |mistake| format!("program instantiation failed: {mistake}");
+        let unusable = |error| format!("program instantiation failed: {error}");
         let program = program.and_then(|program| program.instantiate().map(|()| program).map_err(unusable));
         program.map_err(|why| self.invalid(at, expression, why)).ok()
     }
@@ -393,8 +393,8 @@ anonymous: {enabled: true, conditions: [{path: /livez}]}
     #[test]
     fn validation_errors_include_field_paths() {
         let refused = |text: &str, wanted: &[&str]| {
-            let told = parse(text).unwrap_err().to_string();
-            wanted.iter().for_each(|part| assert!(told.contains(part), "{part}: {told}"));
+            let message = parse(text).unwrap_err().to_string();
+            wanted.iter().for_each(|part| assert!(message.contains(part), "{part}: {message}"));
         };
         refused(
             "jwt: [{issuer: {url: 'http://a'}}]",

@@ -34,28 +34,28 @@ impl Issuer {
         if settings.issuer_url.is_empty() && settings.client_id.is_empty() {
             return Ok(None);
         }
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         if settings.issuer_url.is_empty() || settings.client_id.is_empty() {
-            mistakes.push("--oidc-issuer-url and --oidc-client-id must be specified together".to_owned());
+            errors.push("--oidc-issuer-url and --oidc-client-id must be specified together".to_owned());
         } else if let Some(why) = url_error(&settings.issuer_url) {
-            mistakes.push(format!("--oidc-issuer-url: {why}"));
+            errors.push(format!("--oidc-issuer-url: {why}"));
         }
         let mut algorithms = Vec::new();
         for name in &settings.signing_algorithms {
             match ALGORITHMS.iter().find(|(known, _)| known == name) {
                 Some((_, algorithm)) => algorithms.push(*algorithm),
-                None => mistakes.push(format!("--oidc-signing-algs: unsupported signing alg: {name:?}")),
+                None => errors.push(format!("--oidc-signing-algs: unsupported signing alg: {name:?}")),
             }
         }
         let mut required = Vec::new();
         for claim in &settings.required_claims {
             match claim.split_once('=') {
                 Some((name, value)) => required.push((name.to_owned(), value.to_owned())),
-                None => mistakes.push(format!("--oidc-required-claim {claim:?}: expected KEY=VALUE")),
+                None => errors.push(format!("--oidc-required-claim {claim:?}: expected KEY=VALUE")),
             }
         }
-        if !mistakes.is_empty() {
-            return Err(mistakes);
+        if !errors.is_empty() {
+            return Err(errors);
         }
         // The default prefix prevents name collisions between issuers; email addresses are already unique.
         let prefix = match settings.username_prefix.as_str() {

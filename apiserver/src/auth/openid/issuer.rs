@@ -72,12 +72,12 @@ pub(super) fn document(issuer: &str) -> String {
 pub(super) fn url_error(url: &str) -> Option<&'static str> {
     let Some(rest) = url.strip_prefix("https://") else { return Some("URL scheme must be https") };
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    let mistakes = [
+    let errors = [
         (host.contains('@'), "URL must not contain a username or password"),
         (rest.contains('?'), "URL must not contain a query"),
         (rest.contains('#'), "URL must not contain a fragment"),
     ];
-    mistakes.into_iter().find_map(|(is_wrong, why)| is_wrong.then_some(why))
+    errors.into_iter().find_map(|(is_wrong, why)| is_wrong.then_some(why))
 }
 
 /// A token's claims, both as JSON and as CEL variables.

@@ -153,9 +153,9 @@ mod tests {
 
     #[tokio::test]
     async fn changed_file_replaces_issuers_and_invalid_file_is_ignored() {
-        let (signer, folder) = (Signer::new(), tempfile::tempdir().unwrap());
+        let (signer, directory) = (Signer::new(), tempfile::tempdir().unwrap());
         let (server, url, _) = start(&signer).await;
-        let path = folder.path().join("authentication.yaml");
+        let path = directory.path().join("authentication.yaml");
         let write = |issuers: serde_json::Value| {
             let kind = ("apiserver.config.k8s.io/v1", "AuthenticationConfiguration");
             std::fs::write(&path, json!({ "apiVersion": kind.0, "kind": kind.1, "jwt": issuers }).to_string()).unwrap();

@@ -78,8 +78,8 @@ async fn is_good(handle: &Handle, token: &Value) -> bool {
 
 #[tokio::test]
 async fn external_signer_signs_tokens_and_rotates_keys() {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("signer");
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("signer");
     let secret = Arc::new(Mutex::new(Secret::new("one")));
     let signer = Arc::new(Signer::new(&socket));
     let mut registry = Registry::default();
@@ -113,11 +113,11 @@ async fn external_signer_signs_tokens_and_rotates_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn key_lookups_fail_fast_after_first_wait_for_unavailable_signer() {
-    let folder = tempfile::tempdir().unwrap();
-    let signer = Arc::new(Signer::new(&folder.path().join("signer")));
+    let directory = tempfile::tempdir().unwrap();
+    let signer = Arc::new(Signer::new(&directory.path().join("signer")));
     let begun = tokio::time::Instant::now();
-    let asked = futures::future::join_all((0..100).map(|_| signer.has("strange"))).await;
-    assert!(asked.iter().all(|known| !known));
+    let responses = futures::future::join_all((0..100).map(|_| signer.has("strange"))).await;
+    assert!(responses.iter().all(|known| !known));
     let first = begun.elapsed();
     assert!(first <= DEADLINE * 2, "concurrent lookups share one wait: {first:?}");
     assert!(!signer.has("strange").await);

@@ -109,19 +109,19 @@ mod tests {
 
     #[test]
     fn selectors_are_validated_but_unknown_operators_are_allowed() {
-        let said = |name: &str, requirement: Value| {
+        let error_of = |name: &str, requirement: Value| {
             let spec = json!({"user": "a", "resourceAttributes": {name: {"requirements": [requirement]}}});
             let errors = all(&SUBJECT_ACCESS_REVIEWS, "", &Spec::deserialize(&spec).unwrap_or_default(), &json!({}));
             errors.iter().map(|error| format!("{} {:?}", error.field, error.type_)).collect::<Vec<_>>().join(", ")
         };
         let at = |name: &str, field: &str| format!("spec.resourceAttributes.{name}.requirements[0].{field}");
         let (fields, labels) = ("fieldSelector", "labelSelector");
-        assert_eq!(said(fields, json!({"operator": "In", "values": ["b"]})), at(fields, "key Required"));
-        assert_eq!(said(labels, json!({"key": "a", "operator": "In"})), at(labels, "values Required"));
-        assert_eq!(said(fields, json!({"key": "a", "operator": "Exists", "values": ["b"]})), at(fields, "values Forbidden"));
-        assert_eq!(said(labels, json!({"key": "a/b/c", "operator": "Exists"})), at(labels, "key Invalid"));
+        assert_eq!(error_of(fields, json!({"operator": "In", "values": ["b"]})), at(fields, "key Required"));
+        assert_eq!(error_of(labels, json!({"key": "a", "operator": "In"})), at(labels, "values Required"));
+        assert_eq!(error_of(fields, json!({"key": "a", "operator": "Exists", "values": ["b"]})), at(fields, "values Forbidden"));
+        assert_eq!(error_of(labels, json!({"key": "a/b/c", "operator": "Exists"})), at(labels, "key Invalid"));
         for name in [fields, labels] {
-            assert_eq!(said(name, json!({"key": "a", "operator": "Near"})), "");
+            assert_eq!(error_of(name, json!({"key": "a", "operator": "Near"})), "");
         }
     }
 }

@@ -134,8 +134,8 @@ async fn watchers_receive_delete_events_on_crd_deletion() {
     ask(&handle, Method::DELETE, DEFINITION, Value::Null).await;
     until(&handle, |found| found.is_none()).await;
     for mut watch in watches {
-        let piece = watch.frame().await.unwrap().unwrap().into_data().unwrap();
-        assert!(piece.starts_with(br#"{"type":"DELETED""#), "{piece:?}");
+        let chunk = watch.frame().await.unwrap().unwrap().into_data().unwrap();
+        assert!(chunk.starts_with(br#"{"type":"DELETED""#), "{chunk:?}");
     }
 }
 

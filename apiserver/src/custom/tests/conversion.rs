@@ -16,14 +16,14 @@ const BETAS: &str = "/apis/example.com/v1beta1/namespaces/default/foos";
 /// A fake conversion webhook that counts requests and can be made to fail.
 struct Webhook {
     extension: Extension,
-    asked: Arc<AtomicUsize>,
+    calls: Arc<AtomicUsize>,
     is_down: Arc<AtomicBool>,
 }
 
 impl Webhook {
     async fn start() -> Self {
-        let (asked, is_down) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, down) = (Arc::clone(&asked), Arc::clone(&is_down));
+        let (calls, is_down) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+        let (count, down) = (Arc::clone(&calls), Arc::clone(&is_down));
         let answer = move |request: Request<Bytes>| {
             count.fetch_add(1, Ordering::SeqCst);
             let is_down = down.load(Ordering::SeqCst);
@@ -38,7 +38,7 @@ impl Webhook {
                 answer_json(if is_down { 500 } else { 200 }, &answer)
             }
         };
-        Self { extension: Extension::start(&["localhost"], None, answer).await, asked, is_down }
+        Self { extension: Extension::start(&["localhost"], None, answer).await, calls, is_down }
     }
 
     /// Configures this webhook on the CRD, whose storage version is v1.
@@ -51,7 +51,7 @@ impl Webhook {
 
     /// Returns and resets the request count.
     fn questions(&self) -> usize {
-        self.asked.swap(0, Ordering::SeqCst)
+        self.calls.swap(0, Ordering::SeqCst)
     }
 }
 

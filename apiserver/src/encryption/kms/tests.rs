@@ -66,11 +66,11 @@ fn plugin(socket: &Path, key: &Arc<Mutex<String>>) -> CancellationToken {
 }
 
 /// Starts one server's encryption, configured to encrypt Secrets with the plugin.
-async fn start(folder: &Path) -> Encryption {
-    let kms = json!({ "apiVersion": "v2", "name": "back", "endpoint": format!("unix://{}", folder.join("socket").display()) });
+async fn start(directory: &Path) -> Encryption {
+    let kms = json!({ "apiVersion": "v2", "name": "back", "endpoint": format!("unix://{}", directory.join("socket").display()) });
     let rule = json!({ "resources": ["secrets"], "providers": [{ "kms": kms }, { "identity": {} }] });
     let file = json!({ "apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration", "resources": [rule] });
-    let path: PathBuf = folder.join("encryption.yaml");
+    let path: PathBuf = directory.join("encryption.yaml");
     std::fs::write(&path, file.to_string()).unwrap();
     let settings = Settings { path, automatic_reload: false, server: "a".to_owned(), root: Default::default() };
     Encryption::start(settings, &mut Registry::default(), CancellationToken::new()).await.unwrap()
@@ -87,10 +87,10 @@ async fn open(encryption: &Encryption, stored: &Bytes) -> Result<Opened, String>
 
 #[tokio::test]
 async fn servers_sharing_a_plugin_decrypt_each_others_values() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let key = Arc::new(Mutex::new("one".to_owned()));
-    let _plugin = plugin(&folder.path().join("socket"), &key);
-    let (one, other) = (start(folder.path()).await, start(folder.path()).await);
+    let _plugin = plugin(&directory.path().join("socket"), &key);
+    let (one, other) = (start(directory.path()).await, start(directory.path()).await);
     assert_eq!(one.health(), Some(Ok(())));
     let stored = one.seal(secrets(), PLACE, PLAIN.into()).unwrap();
     assert!(stored.starts_with(b"k8s:enc:kms:v2:back:"), "{stored:?}");
@@ -106,7 +106,7 @@ async fn servers_sharing_a_plugin_decrypt_each_others_values() {
     assert!(open(&one, &PLAIN.into()).await.unwrap().stale);
     // Old values are stale once a server has observed the key rotation.
     *key.lock() = "two".to_owned();
-    let again = start(folder.path()).await;
+    let again = start(directory.path()).await;
     assert!(open(&again, &stored).await.unwrap().stale);
     let renewed = again.seal(secrets(), PLACE, PLAIN.into()).unwrap();
     assert!(!open(&again, &renewed).await.unwrap().stale);
@@ -114,8 +114,8 @@ async fn servers_sharing_a_plugin_decrypt_each_others_values() {
 
 #[tokio::test]
 async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
-    let folder = tempfile::tempdir().unwrap();
-    let (socket, key) = (folder.path().join("socket"), Arc::new(Mutex::new("one".to_owned())));
+    let directory = tempfile::tempdir().unwrap();
+    let (socket, key) = (directory.path().join("socket"), Arc::new(Mutex::new("one".to_owned())));
     let running = plugin(&socket, &key);
     let service = Service::new(Address { name: "back".to_owned(), path: socket, timeout: Duration::from_secs(3) });
     let metrics = Metrics::new("a".to_owned());
@@ -144,13 +144,13 @@ async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
 
 #[tokio::test]
 async fn failed_decryption_is_retried_after_plugin_recovers() {
-    let folder = tempfile::tempdir().unwrap();
-    let (socket, key) = (folder.path().join("socket"), Arc::new(Mutex::new("one".to_owned())));
+    let directory = tempfile::tempdir().unwrap();
+    let (socket, key) = (directory.path().join("socket"), Arc::new(Mutex::new("one".to_owned())));
     let running = plugin(&socket, &key);
-    let stored = start(folder.path()).await.seal(secrets(), PLACE, PLAIN.into()).unwrap();
+    let stored = start(directory.path()).await.seal(secrets(), PLACE, PLAIN.into()).unwrap();
     running.cancel();
     std::fs::remove_file(&socket).unwrap();
-    let encryption = start(folder.path()).await;
+    let encryption = start(directory.path()).await;
     let mut changes = encryption.changes();
     let problem = encryption.health().unwrap().unwrap_err();
     assert!(problem.starts_with("kms-provider-0: failed to perform status section of the healthz check"), "{problem}");
@@ -164,9 +164,9 @@ async fn failed_decryption_is_retried_after_plugin_recovers() {
 
 #[tokio::test]
 async fn server_serves_secret_encrypted_by_another_server() {
-    let folder = tempfile::tempdir().unwrap();
-    let _plugin = plugin(&folder.path().join("socket"), &Arc::new(Mutex::new("one".to_owned())));
-    let (encryption, other) = (start(folder.path()).await, start(folder.path()).await);
+    let directory = tempfile::tempdir().unwrap();
+    let _plugin = plugin(&directory.path().join("socket"), &Arc::new(Mutex::new("one".to_owned())));
+    let (encryption, other) = (start(directory.path()).await, start(directory.path()).await);
     let handle = testing::server_of(Options { encryption, ..testing::options() }).await;
     let secret = r#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s","namespace":"default"},"data":{"a":"dmFsdWU="}}"#;
     let value = other.seal(secrets(), PLACE, secret.into()).unwrap();

@@ -113,8 +113,8 @@ fn check_preconditions(resource: &Resource, object: &Value, options: &Options) -
 
 /// Warns that deleting a Job without a propagation policy orphans its pods.
 pub(super) fn warning(resource: &Resource, options: &Options) -> Option<&'static str> {
-    let is_told = resource.key == JOBS && options.orphan_dependents.is_none() && options.propagation.is_none();
-    is_told.then_some(
+    let should_warn = resource.key == JOBS && options.orphan_dependents.is_none() && options.propagation.is_none();
+    should_warn.then_some(
         "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set \
          propagationPolicy=Orphan to suppress this warning",
     )
@@ -183,12 +183,12 @@ mod tests {
         let meta = json!({"deletionTimestamp": "2026-01-01T00:01:30Z", "deletionGracePeriodSeconds": 60});
         let pod = json!({"metadata": meta, "spec": {"nodeName": "n"}, "status": {"phase": "Succeeded"}});
         let pods = registry::find("", "v1", "pods").unwrap();
-        for (asked, seconds, end) in [(None, 60, "30"), (Some(90), 60, "30"), (Some(45), 45, "15"), (Some(20), 1, "00")] {
-            let options = Options { grace_period_seconds: asked, ..Options::default() };
-            let Outcome::Store(object, _) = next(pods, pod.clone(), &options, now).unwrap() else { panic!("{asked:?}") };
+        for (requested, seconds, end) in [(None, 60, "30"), (Some(90), 60, "30"), (Some(45), 45, "15"), (Some(20), 1, "00")] {
+            let options = Options { grace_period_seconds: requested, ..Options::default() };
+            let Outcome::Store(object, _) = next(pods, pod.clone(), &options, now).unwrap() else { panic!("{requested:?}") };
             let expected =
                 json!({"deletionTimestamp": format!("2026-01-01T00:01:{end}Z"), "deletionGracePeriodSeconds": seconds});
-            assert_eq!(object["metadata"], expected, "{asked:?}");
+            assert_eq!(object["metadata"], expected, "{requested:?}");
         }
         let force = Options { grace_period_seconds: Some(0), ..Options::default() };
         assert!(matches!(next(pods, pod, &force, now).unwrap(), Outcome::Remove(..)));
@@ -235,9 +235,10 @@ mod tests {
 
     #[test]
     fn deleting_job_without_policy_warns_about_orphaned_pods() {
-        let told = |plural, group, options: Options| warning(registry::find(group, "v1", plural).unwrap(), &options).is_some();
-        assert!(told("jobs", "batch", Options::default()) && !told("deployments", "apps", Options::default()));
-        assert!(!told("jobs", "batch", Options { propagation: Some(Propagation::Orphan), ..Options::default() }));
+        let warning_of =
+            |plural, group, options: Options| warning(registry::find(group, "v1", plural).unwrap(), &options).is_some();
+        assert!(warning_of("jobs", "batch", Options::default()) && !warning_of("deployments", "apps", Options::default()));
+        assert!(!warning_of("jobs", "batch", Options { propagation: Some(Propagation::Orphan), ..Options::default() }));
     }
 
     #[test]

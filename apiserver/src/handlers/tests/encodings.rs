@@ -21,9 +21,9 @@ async fn protobuf_is_accepted_in_requests_and_served_in_responses() {
     let list = testing::send(&handle, Method::GET, &format!("{MAPS}?limit=1"), &[PROTOBUF], "").await;
     assert!(list.body.starts_with(b"k8s\0"));
     assert!(list.body.windows(13).any(|part| part == b"ConfigMapList"));
-    for written_anew in ["/apis/events.k8s.io/v1/events", &format!("{MAPS}?pretty=true")] {
-        let list = testing::send(&handle, Method::GET, written_anew, &[PROTOBUF], "").await;
-        assert_eq!(list.headers["content-type"], "application/vnd.kubernetes.protobuf", "{written_anew}");
+    for reencoded in ["/apis/events.k8s.io/v1/events", &format!("{MAPS}?pretty=true")] {
+        let list = testing::send(&handle, Method::GET, reencoded, &[PROTOBUF], "").await;
+        assert_eq!(list.headers["content-type"], "application/vnd.kubernetes.protobuf", "{reencoded}");
         assert!(list.body.starts_with(b"k8s\0"));
     }
     let missing = testing::send(&handle, Method::GET, &format!("{MAPS}/x"), &[PROTOBUF], "").await;

@@ -62,8 +62,12 @@ async fn health_check_node_port_is_kept_while_traffic_policy_is_local() {
     assert_eq!(changed["message"], "Service \"a\" is invalid: spec.healthCheckNodePort: Forbidden: field is immutable");
     let cluster = patch(json!({"spec": {"externalTrafficPolicy": "Cluster"}})).await.json();
     assert_eq!(cluster["spec"].get("healthCheckNodePort"), None, "{cluster}");
-    let asked = |name: &str| service(name, json!({ "type": "NodePort", "ports": [{ "port": 80, "nodePort": port }] }));
-    assert_eq!(post(&handle, SERVICES, &asked("b")).await.code, StatusCode::CREATED, "the health check node port was released");
+    let new_service = |name: &str| service(name, json!({ "type": "NodePort", "ports": [{ "port": 80, "nodePort": port }] }));
+    assert_eq!(
+        post(&handle, SERVICES, &new_service("b")).await.code,
+        StatusCode::CREATED,
+        "the health check node port was released"
+    );
 }
 
 #[tokio::test]
@@ -111,9 +115,9 @@ async fn cluster_ip_can_come_from_an_added_service_cidr() {
     let path = "/apis/networking.k8s.io/v1/servicecidrs";
     let cidr = json!({ "metadata": { "name": "more" }, "spec": { "cidrs": ["203.0.113.0/24"] } });
     assert_eq!(post(&handle, path, &cidr).await.code, StatusCode::CREATED);
-    let asked = service("a", json!({ "clusterIP": "203.0.113.10", "ports": [{ "port": 80 }] }));
+    let requested = service("a", json!({ "clusterIP": "203.0.113.10", "ports": [{ "port": 80 }] }));
     // The ServiceCIDR has no Ready condition yet.
-    assert_eq!(post(&handle, SERVICES, &asked).await.json()["spec"]["clusterIPs"], json!(["203.0.113.10"]));
+    assert_eq!(post(&handle, SERVICES, &requested).await.json()["spec"]["clusterIPs"], json!(["203.0.113.10"]));
 }
 
 /// A Service with `count` ports. If `first` is set, they request consecutive node ports starting at `first`.
@@ -144,9 +148,9 @@ async fn service_with_hundreds_of_node_ports_is_created_updated_and_deleted() {
 #[tokio::test]
 async fn dry_run_reports_port_conflicts_and_allocates_nothing() {
     let handle = testing::server().await;
-    let (dry, asked) = (format!("{SERVICES}?dryRun=All"), |name| service(name, node_port(Some(30_080))));
-    assert_eq!(post(&handle, &dry, &asked("a")).await.code, StatusCode::CREATED);
-    assert_eq!(post(&handle, SERVICES, &asked("a")).await.code, StatusCode::CREATED);
+    let (dry, new_service) = (format!("{SERVICES}?dryRun=All"), |name| service(name, node_port(Some(30_080))));
+    assert_eq!(post(&handle, &dry, &new_service("a")).await.code, StatusCode::CREATED);
+    assert_eq!(post(&handle, SERVICES, &new_service("a")).await.code, StatusCode::CREATED);
     let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: provided port is already allocated";
-    assert_eq!(post(&handle, &dry, &asked("b")).await.json()["message"], wanted);
+    assert_eq!(post(&handle, &dry, &new_service("b")).await.json()["message"], wanted);
 }

@@ -330,11 +330,11 @@ async fn watch_ends_at_timeout_despite_pending_events() {
     let mut watcher = watch(&handle, &format!("resourceVersion={then}&timeoutSeconds=1"), "application/json").await;
     tokio::time::pause();
     tokio::time::advance(std::time::Duration::from_secs(2)).await;
-    let mut told = 0;
+    let mut count = 0;
     while watcher.next().await.is_some() {
-        told += 1;
+        count += 1;
     }
-    assert!(told <= crate::limits::WATCH_BATCH, "{told}");
+    assert!(count <= crate::limits::WATCH_BATCH, "{count}");
 }
 
 #[tokio::test]

@@ -24,11 +24,11 @@ fn connect(handle: &Handle, client: Peer) -> DuplexStream {
     connect_with(handle, client, TEST_IDLE_TIMEOUT)
 }
 
-fn connect_with(handle: &Handle, client: Peer, patience: Duration) -> DuplexStream {
+fn connect_with(handle: &Handle, client: Peer, timeout: Duration) -> DuplexStream {
     let server = Server { grpc: Grpc::new(handle.clone()), handle: handle.clone(), component: None };
     let (near, far) = tokio::io::duplex(1 << 16);
     let (calls, leaving) = (RequestExecutor::default(), CancellationToken::new());
-    tokio::spawn(serve_http(near, Session { server, client, address: None, calls, leaving }, patience));
+    tokio::spawn(serve_http(near, Session { server, client, address: None, calls, leaving }, timeout));
     far
 }
 
@@ -36,9 +36,9 @@ fn connect_with(handle: &Handle, client: Peer, patience: Duration) -> DuplexStre
 async fn heard(client: Peer, says: &str) -> String {
     let mut far = connect(&testing::server().await, client);
     far.write_all(says.as_bytes()).await.unwrap();
-    let mut heard = String::new();
-    tokio::time::timeout(DEADLINE, far.read_to_string(&mut heard)).await.unwrap().unwrap();
-    heard
+    let mut received = String::new();
+    tokio::time::timeout(DEADLINE, far.read_to_string(&mut received)).await.unwrap().unwrap();
+    received
 }
 
 #[tokio::test]
@@ -58,8 +58,8 @@ async fn get_request_body_is_not_awaited() {
 #[tokio::test]
 async fn hundreds_of_group_headers_are_accepted() {
     let groups: String = (0..300).map(|group| format!("impersonate-group: g{group}\r\n")).collect();
-    let asked = format!("GET /api/v1/pods HTTP/1.1\r\nhost: a\r\nconnection: close\r\nimpersonate-user: ann\r\n{groups}\r\n");
-    let answer = heard(admin(), &asked).await;
+    let request = format!("GET /api/v1/pods HTTP/1.1\r\nhost: a\r\nconnection: close\r\nimpersonate-user: ann\r\n{groups}\r\n");
+    let answer = heard(admin(), &request).await;
     assert!(answer.starts_with("HTTP/1.1 403") && answer.contains("User \\\"ann\\\" cannot list"), "{answer}");
 }
 
@@ -140,9 +140,9 @@ async fn cors_allows_configured_origins_without_authenticating_them() {
         let request = format!("{method} /api/v1/secrets HTTP/1.1\r\nhost: a\r\norigin: {origin}\r\nconnection: close\r\n\r\n");
         far.write_all(request.as_bytes()).await.unwrap();
         tokio::time::timeout(DEADLINE, far.read_to_string(&mut answer)).await.unwrap().unwrap();
-        let told =
+        let expected =
             [format!("access-control-allow-origin: {origin}\r\n"), "access-control-allow-credentials: true\r\n".to_owned()];
-        (answer[9..12].parse::<u16>().unwrap(), told.map(|header| answer.contains(&header)))
+        (answer[9..12].parse::<u16>().unwrap(), expected.map(|header| answer.contains(&header)))
     };
     assert_eq!(ask("OPTIONS", "https://shop.example:8443").await, (204, [true; 2]));
     assert_eq!(ask("GET", "https://shop.example").await, (403, [true; 2]));

@@ -90,30 +90,30 @@ pub enum CacheType {
 /// Parses the providers. Reports all validation errors together.
 pub(super) fn read(text: &str) -> Result<Vec<Provider>, Error> {
     let file: File = kontiki_yaml::from_slice_strict(text.as_bytes())?;
-    let mut mistakes: Vec<String> = file.providers.iter().flat_map(validate).collect();
+    let mut errors: Vec<String> = file.providers.iter().flat_map(validate).collect();
     if file.providers.is_empty() {
-        mistakes.push("providers: at least one is required".to_owned());
+        errors.push("providers: at least one is required".to_owned());
     }
-    if mistakes.is_empty() { Ok(file.providers) } else { Err(Error::Values(mistakes)) }
+    if errors.is_empty() { Ok(file.providers) } else { Err(Error::Values(errors)) }
 }
 
 fn validate(provider: &Provider) -> Vec<String> {
-    let mut mistakes = Vec::new();
+    let mut errors = Vec::new();
     let Provider { name, api_version, match_images, default_cache_duration, token_attributes, .. } = provider;
     if name.is_empty() || name.contains(['/', ' ']) || name == "." || name == ".." {
-        mistakes.push(format!("providers.name {name:?}: must be the file name of an executable"));
+        errors.push(format!("providers.name {name:?}: must be the file name of an executable"));
     }
     if !VERSIONS.contains(&api_version.as_str()) {
-        mistakes.push(format!("providers.apiVersion {api_version:?}: must be one of {}", VERSIONS.join(", ")));
+        errors.push(format!("providers.apiVersion {api_version:?}: must be one of {}", VERSIONS.join(", ")));
     }
     if match_images.is_empty() {
-        mistakes.push(format!("providers.matchImages: {name} needs at least one pattern"));
+        errors.push(format!("providers.matchImages: {name} needs at least one pattern"));
     }
     if parse_duration(default_cache_duration).is_none() {
-        mistakes.push(format!("providers.defaultCacheDuration {default_cache_duration:?}: must be a duration such as 12h"));
+        errors.push(format!("providers.defaultCacheDuration {default_cache_duration:?}: must be a duration such as 12h"));
     }
-    let Some(attributes) = token_attributes else { return mistakes };
-    let mut wrong = |what: &str| mistakes.push(format!("providers.tokenAttributes of {name}: {what}"));
+    let Some(attributes) = token_attributes else { return errors };
+    let mut wrong = |what: &str| errors.push(format!("providers.tokenAttributes of {name}: {what}"));
     if api_version != VERSIONS[0] {
         wrong(&format!("only supported for {} API version", VERSIONS[0]));
     }
@@ -128,7 +128,7 @@ fn validate(provider: &Provider) -> Vec<String> {
     if required.iter().any(|key| optional.contains(key)) {
         wrong("annotation keys cannot be both required and optional");
     }
-    mistakes
+    errors
 }
 
 #[cfg(test)]
@@ -147,7 +147,7 @@ mod tests {
         let file = json!({"apiVersion": "kubelet.config.k8s.io/v1", "kind": "CredentialProviderConfig", "providers": [provider]});
         match read(&file.to_string()) {
             Ok(_) => Vec::new(),
-            Err(Error::Values(mistakes)) => mistakes,
+            Err(Error::Values(errors)) => errors,
             Err(error) => vec![error.to_string()],
         }
     }
@@ -164,8 +164,8 @@ mod tests {
             ),
             ("optionalServiceAccountAnnotationKeys", json!(["a"]), "annotation keys cannot be both required and optional"),
         ] {
-            let mistakes = validation_errors(|provider| provider["tokenAttributes"][field] = value);
-            assert_eq!(mistakes, [format!("providers.tokenAttributes of helper: {expected}")]);
+            let errors = validation_errors(|provider| provider["tokenAttributes"][field] = value);
+            assert_eq!(errors, [format!("providers.tokenAttributes of helper: {expected}")]);
         }
         let older = validation_errors(|provider| provider["apiVersion"] = json!(VERSIONS[1]));
         assert!(older[0].ends_with("only supported for credentialprovider.kubelet.k8s.io/v1 API version"), "{older:?}");

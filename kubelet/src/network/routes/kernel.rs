@@ -382,12 +382,12 @@ data, (address, _) = heard.recvfrom(99); print(data.decode(), address)"#;
             }
             // Install the firewall rules on the router too, because a router can itself be a cluster node.
             host_ports::apply(&tunnel::guard(&[1, 2].map(|link| address(format!("10.{link}.0.5")))))?;
-            let said = run(&["python3", "-c", TALK]);
+            let printed = run(&["python3", "-c", TALK]);
             for node in &mut nodes {
                 node.kill()?;
                 node.wait()?;
             }
-            assert_eq!(said, "node 10.244.1.0");
+            assert_eq!(printed, "node 10.244.1.0");
             Ok(())
         })
         .unwrap();

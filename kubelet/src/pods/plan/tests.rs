@@ -229,10 +229,10 @@ fn a_failed_liveness_probe_stops_the_container() {
 fn container_stopped_for_restart_is_restarted_regardless_of_exit_code() {
     let verdicts = Verdicts { live: Some(false), ..Verdicts::default() };
     let mut memory = WorkerState { verdicts: BTreeMap::from([("a0".into(), verdicts)]), ..WorkerState::default() };
-    for (policy, starts_anew) in [("OnFailure", true), ("Never", false)] {
+    for (policy, will_restart) in [("OnFailure", true), ("Never", false)] {
         let pod = pod(json!({"spec": {"restartPolicy": policy}}));
         let found = decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory).actions;
-        assert!(matches!(&found[..], [Action::Stop(stop)] if stop.restarts == starts_anew), "{policy}: {found:?}");
+        assert!(matches!(&found[..], [Action::Stop(stop)] if stop.restarts == will_restart), "{policy}: {found:?}");
     }
     let pod = pod(json!({"spec": {"restartPolicy": "OnFailure"}}));
     let ended = with(vec![container("a", 0, ContainerState::Exited, 0)]);
@@ -246,11 +246,11 @@ fn container_stopped_for_restart_is_restarted_regardless_of_exit_code() {
     memory.forget_gone(&with(vec![]));
     assert!(memory.replaced.is_empty() && memory.verdicts.is_empty());
     // After a kubelet restart, the pending container restart is recovered from the pod's status.
-    let told = json!({
+    let reported = json!({
         "name": "a", "restartCount": 0, "containerID": "kontiki://a0", "image": "", "imageID": "", "ready": false,
         "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": 0, "containerID": "kontiki://a0"}},
     });
-    let pod = self::pod(json!({"spec": {"restartPolicy": "OnFailure"}, "status": {"containerStatuses": [told]}}));
+    let pod = self::pod(json!({"spec": {"restartPolicy": "OnFailure"}, "status": {"containerStatuses": [reported]}}));
     let mut memory = WorkerState::default();
     memory.restore_pending_restarts(&pod);
     assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 1)]);

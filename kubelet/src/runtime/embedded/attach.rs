@@ -61,8 +61,8 @@ impl Embedded {
         let (sender, mut receiver) = mpsc::channel::<Bytes>(CHUNKS_MAX);
         let (shim, once, id) = (self.shim(&record.sandbox_id), record.stdin_once, record.id.clone());
         tokio::spawn(async move {
-            while let Some(piece) = receiver.recv().await {
-                if pipe.write_all(&piece).await.is_err() {
+            while let Some(chunk) = receiver.recv().await {
+                if pipe.write_all(&chunk).await.is_err() {
                     break;
                 }
             }

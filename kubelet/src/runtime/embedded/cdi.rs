@@ -83,11 +83,11 @@ pub fn edits(names: &[String]) -> Result<Edits> {
     if names.is_empty() { Ok(Edits::default()) } else { find(&SPEC_DIRECTORIES.map(Path::new), names) }
 }
 
-fn find(folders: &[&Path], names: &[String]) -> Result<Edits> {
+fn find(directories: &[&Path], names: &[String]) -> Result<Edits> {
     // By qualified device name: the spec file, the device's edits, and the file's common edits.
     let mut known: BTreeMap<String, (PathBuf, Edits, Edits)> = BTreeMap::new();
-    for folder in folders {
-        let mut files: Vec<_> = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    for directory in directories {
+        let mut files: Vec<_> = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
         files.sort();
         for file in files.into_iter().filter(|file| is_description(file)) {
             // One vendor's invalid spec must not affect other devices.
@@ -218,8 +218,8 @@ devices:
         fs::write(early.path().join("notes.txt"), "kind: other").unwrap();
         let other = r#"{"cdiVersion": "0.6.0", "kind": "vendor.com/gpu", "devices": [{"name": "1", "containerEdits": {"env": ["TWO=2"]}}]}"#;
         fs::write(late.path().join("gpu.json"), other).unwrap();
-        let folders = [early.path(), late.path(), Path::new("/none")];
-        let find = |names: &[&str]| find(&folders, &names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
+        let directories = [early.path(), late.path(), Path::new("/none")];
+        let find = |names: &[&str]| find(&directories, &names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
         let found = find(&["vendor.com/gpu=0", "vendor.com/gpu=1"]).unwrap();
         assert_eq!(found.devices().map(|device| device.host_path).collect::<Vec<_>>(), [Path::new("/dev/null")]);
         let mut spec = json!({"process": {"env": ["ONE=9", "A=1", "HOME=/"], "user": {"additionalGids": [1]}}, "mounts": []});

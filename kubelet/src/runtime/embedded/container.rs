@@ -91,10 +91,10 @@ impl Embedded {
     ) -> anyhow::Result<ContainerRecord> {
         anyhow::ensure!(!spec::command(&image.config, config).is_empty(), "no command specified");
         let options = &self.shared.options;
-        let folder = options.container(&record.sandbox_id, &record.id);
-        let root = folder.join("rootfs");
+        let directory = options.container(&record.sandbox_id, &record.id);
+        let root = directory.join("rootfs");
         fs::create_dir_all(&root).context("create the container's directory")?;
-        records::write(&folder, record)?;
+        records::write(&directory, record)?;
         if let Some(logs) = record.log_path.parent() {
             fs::create_dir_all(logs).context("create the log directory")?;
         }
@@ -103,7 +103,7 @@ impl Embedded {
         config.resources.oom_score_adj = config.resources.oom_score_adj.map(|score| score.max(lowest_oom_score()));
         let users = sandbox.first_user.map(|first| UserNamespace::of(&options.sandbox(&sandbox.id), first)).transpose()?;
         if let Some(users) = &users {
-            users.idmap_mounts(&mut config.mounts, &folder.join("mounts"))?;
+            users.idmap_mounts(&mut config.mounts, &directory.join("mounts"))?;
         }
         if !config.apparmor.is_empty() {
             apparmor::ensure_loaded(&config.apparmor)?;
@@ -132,7 +132,7 @@ impl Embedded {
         let paths = volumes::needed(&image.config.volumes, &config.mounts);
         let mut anonymous = volumes::create(&paths, &root, &writable.join("volumes"), sandbox.first_user.unwrap_or(0))?;
         if users.is_some() {
-            volumes::expose(&mut anonymous, &folder.join("volumes"))?;
+            volumes::expose(&mut anonymous, &directory.join("volumes"))?;
         }
         // Mount the image's anonymous volumes first, so that a pod's mount shadows them if a symlink resolves both to the same
         // path.
@@ -165,9 +165,9 @@ impl Embedded {
         };
         let mut spec = spec::spec(&image.config, config, &user, &place);
         edits.apply(&mut spec);
-        fs::write(folder.join("config.json"), serde_json::to_vec(&spec)?).context("write the container's configuration")?;
+        fs::write(directory.join("config.json"), serde_json::to_vec(&spec)?).context("write the container's configuration")?;
         let record = ContainerRecord { user: Some(spec::user(&spec)), ..record.clone() };
-        records::write(&folder, &record)?;
+        records::write(&directory, &record)?;
         Ok(record)
     }
 
@@ -227,12 +227,12 @@ impl Embedded {
     pub(super) async fn launch_container(&self, id: &str) -> Result<(), RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let options = &self.shared.options;
-        let folder = options.container(&record.sandbox_id, id);
+        let directory = options.container(&record.sandbox_id, id);
         let request = StartContainer {
             id: id.to_owned(),
-            bundle: folder.clone(),
+            bundle: directory.clone(),
             log_path: record.log_path.clone(),
-            status_path: folder.join("status.json"),
+            status_path: directory.join("status.json"),
             memory_cgroup: options.hierarchies.folder("memory", &record.cgroup),
             tty: record.tty,
             stdin: record.stdin,
@@ -240,7 +240,7 @@ impl Embedded {
         };
         match self.shim(&record.sandbox_id).call(Request::Start(request), Vec::new()).await {
             Ok(_) => {
-                let status = fs::read(folder.join("status.json")).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+                let status = fs::read(directory.join("status.json")).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
                 let started = ContainerStatus { id: id.to_owned(), started_at: now(), ..ContainerStatus::default() };
                 self.shared.state.update_status(status.unwrap_or(started));
                 Ok(())
@@ -318,11 +318,11 @@ impl Embedded {
         let (runtime, record) = (self.clone(), record.clone());
         blocking("remove container", move || {
             let options = &runtime.shared.options;
-            let folder = options.container(&record.sandbox_id, &record.id);
+            let directory = options.container(&record.sandbox_id, &record.id);
             options.hierarchies.remove(&record.cgroup)?;
-            rootfs::unmount_below(&folder)?;
+            rootfs::unmount_below(&directory)?;
             rootfs::remove_directory(&options.writable(&record.id))?;
-            Ok(rootfs::remove_directory(&folder)?)
+            Ok(rootfs::remove_directory(&directory)?)
         })
         .await
     }

@@ -52,17 +52,17 @@ impl Device {
 }
 
 /// `given` plus all host devices except `OWN`. A device in `given` replaces a host device with the same path.
-pub fn of_node(folder: &Path, mut given: Vec<Device>) -> Vec<Device> {
-    let mut others = below(folder, |path| OWN.iter().any(|own| path == folder.join(own)));
+pub fn of_node(directory: &Path, mut given: Vec<Device>) -> Vec<Device> {
+    let mut others = below(directory, |path| OWN.iter().any(|own| path == directory.join(own)));
     others.retain(|device| given.iter().all(|given| given.path != device.path));
     given.append(&mut others);
     given
 }
 
 /// Lists the devices under a directory recursively, skipping entries that are removed concurrently.
-fn below(folder: &Path, is_left_out: impl Fn(&Path) -> bool) -> Vec<Device> {
+fn below(directory: &Path, is_left_out: impl Fn(&Path) -> bool) -> Vec<Device> {
     let mut found = Vec::new();
-    let mut left: Vec<PathBuf> = vec![folder.to_owned()];
+    let mut left: Vec<PathBuf> = vec![directory.to_owned()];
     while let Some(next) = left.pop() {
         for entry in fs::read_dir(&next).into_iter().flatten().flatten() {
             let is_left_out = is_left_out(&entry.path());

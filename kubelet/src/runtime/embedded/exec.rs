@@ -54,10 +54,10 @@ async fn exit_code(replies: &mut Replies) -> anyhow::Result<i32> {
 /// Reads a stream to EOF and returns its first `OUTPUT_BYTES_MAX` bytes.
 async fn capture(mut from: pipe::Receiver) -> Vec<u8> {
     let mut kept = Vec::new();
-    let mut piece = vec![0; CHUNK_BYTES];
-    while let Ok(read @ 1..) = from.read(&mut piece).await {
+    let mut chunk = vec![0; CHUNK_BYTES];
+    while let Ok(read @ 1..) = from.read(&mut chunk).await {
         let room = OUTPUT_BYTES_MAX - kept.len();
-        kept.extend_from_slice(&piece[..read.min(room)]);
+        kept.extend_from_slice(&chunk[..read.min(room)]);
     }
     kept
 }
@@ -156,8 +156,8 @@ pub(super) fn drain(mut from: pipe::Receiver) -> mpsc::Receiver<Bytes> {
 fn feed(mut to: pipe::Sender) -> mpsc::Sender<Bytes> {
     let (sender, mut receiver) = mpsc::channel::<Bytes>(CHUNKS_MAX);
     tokio::spawn(async move {
-        while let Some(piece) = receiver.recv().await {
-            if to.write_all(&piece).await.is_err() {
+        while let Some(chunk) = receiver.recv().await {
+            if to.write_all(&chunk).await.is_err() {
                 return;
             }
         }
@@ -173,9 +173,9 @@ fn terminal_session(mut answer: super::shim::Response, stdin: bool) -> anyhow::R
     let (output, stdout) = mpsc::channel(CHUNKS_MAX);
     let screen = terminal.clone();
     tokio::spawn(async move {
-        let mut piece = vec![0; CHUNK_BYTES];
-        while let Ok(read @ 1..) = read_terminal(&screen, &mut piece).await {
-            if output.send(Bytes::copy_from_slice(&piece[..read])).await.is_err() {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        while let Ok(read @ 1..) = read_terminal(&screen, &mut chunk).await {
+            if output.send(Bytes::copy_from_slice(&chunk[..read])).await.is_err() {
                 return;
             }
         }
@@ -204,8 +204,8 @@ pub(super) fn control(terminal: Arc<AsyncFd<OwnedFd>>, stdin: bool) -> (Option<m
     let input = stdin.then(|| {
         let (sender, mut receiver) = mpsc::channel::<Bytes>(CHUNKS_MAX);
         tokio::spawn(async move {
-            while let Some(piece) = receiver.recv().await {
-                if write_terminal(&terminal, &piece).await.is_err() {
+            while let Some(chunk) = receiver.recv().await {
+                if write_terminal(&terminal, &chunk).await.is_err() {
                     return;
                 }
             }

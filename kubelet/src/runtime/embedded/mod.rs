@@ -135,8 +135,8 @@ async fn blocking<T: Send + 'static>(
 impl Embedded {
     /// Starts the runtime, restores the sandboxes of the previous kubelet process, and removes orphaned files.
     pub async fn start(mut options: Options) -> Result<Self, RuntimeError> {
-        let folders = [options.run.join("sandboxes"), options.data.join("containers")];
-        let made = folders.iter().try_for_each(fs::create_dir_all);
+        let directories = [options.run.join("sandboxes"), options.data.join("containers")];
+        let made = directories.iter().try_for_each(fs::create_dir_all);
         made.map_err(|error| failed("start the runtime", error))?;
         let shown = shim_binary::mount_read_only(&options.shim, &options.run.join("program"));
         options.shim = shown.map_err(|error| failed("protect the shim", format!("{error:#}")))?;

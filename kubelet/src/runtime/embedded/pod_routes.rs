@@ -33,7 +33,7 @@ impl Embedded {
 
     /// Restores missing routes, at startup and periodically.
     pub(super) async fn maintain_routes(self) {
-        let (mut set, mut told): (Option<Instant>, _) = (None, String::new());
+        let (mut set, mut last_reported): (Option<Instant>, _) = (None, String::new());
         loop {
             self.retire_unreachable_sandboxes();
             let pods = self.shared.state.connected();
@@ -47,12 +47,12 @@ impl Embedded {
                 Ok(is_needed)
             });
             match kept.await {
-                Ok(true) => (set, told) = (Some(Instant::now()), String::new()),
+                Ok(true) => (set, last_reported) = (Some(Instant::now()), String::new()),
                 Ok(false) => {}
-                Err(error) if error.to_string() == told => {}
+                Err(error) if error.to_string() == last_reported => {}
                 Err(error) => {
                     tracing::warn!(%error, "pods may be unreachable; retrying");
-                    told = error.to_string();
+                    last_reported = error.to_string();
                 }
             }
             tokio::time::sleep(CHECK_PERIOD).await;

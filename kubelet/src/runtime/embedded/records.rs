@@ -101,10 +101,10 @@ pub struct ContainerRecord {
 }
 
 /// Writes a record atomically, so that a kubelet crash leaves either the old or the new one.
-pub fn write<T: Serialize>(folder: &Path, record: &T) -> io::Result<()> {
-    disk::replace(&folder.join(FILE), record)
+pub fn write<T: Serialize>(directory: &Path, record: &T) -> io::Result<()> {
+    disk::replace(&directory.join(FILE), record)
 }
 
-pub fn read<T: DeserializeOwned>(folder: &Path) -> io::Result<T> {
-    Ok(serde_json::from_slice(&fs::read(folder.join(FILE))?)?)
+pub fn read<T: DeserializeOwned>(directory: &Path) -> io::Result<T> {
+    Ok(serde_json::from_slice(&fs::read(directory.join(FILE))?)?)
 }

@@ -27,8 +27,8 @@ const DESCRIPTORS: &str = "/proc/self/fd/";
 /// Mounts an overlay of `layers` (lowest first) and the `writable` directory at `root`, owned by `owner`.
 pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u32) -> Result<()> {
     let (upper, work) = (writable.join("upper"), writable.join("work"));
-    for folder in [&upper, &work] {
-        fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
+    for directory in [&upper, &work] {
+        fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
     }
     // The container's root directory has this mode, which must not depend on the umask.
     fs::set_permissions(&upper, PermissionsExt::from_mode(0o755)).with_context(|| format!("chmod {}", upper.display()))?;
@@ -67,18 +67,18 @@ pub fn stack<'a>(
     at: &Path,
     flags: MsFlags,
 ) -> Result<()> {
-    let mut folders = Vec::new();
-    let mut open = |folder: &PathBuf| -> Result<String> {
-        let open = File::options().read(true).custom_flags(O_PATH | O_DIRECTORY).open(folder);
-        let open = open.with_context(|| format!("open {}", folder.display()))?;
+    let mut directories = Vec::new();
+    let mut open = |directory: &PathBuf| -> Result<String> {
+        let open = File::options().read(true).custom_flags(O_PATH | O_DIRECTORY).open(directory);
+        let open = open.with_context(|| format!("open {}", directory.display()))?;
         let name = format!("{DESCRIPTORS}{}", open.as_raw_fd());
-        folders.push(open);
+        directories.push(open);
         Ok(name)
     };
     let lower = layers.rev().map(&mut open).collect::<Result<Vec<_>>>()?;
     let mut options = format!("lowerdir={}", lower.join(":"));
-    for (option, folder) in others {
-        options += &format!(",{option}={}", open(folder)?);
+    for (option, directory) in others {
+        options += &format!(",{option}={}", open(directory)?);
     }
     let at = &std::path::absolute(at)?;
     let mount = |options: &str| mount(Some("overlay"), at, Some("overlay"), flags, Some(options));
@@ -104,11 +104,15 @@ pub fn mount_shared_memory(at: &Path) -> Result<()> {
     mount(Some("shm"), at, Some("tmpfs"), flags, Some("mode=1777,size=65536k")).context("mount shared memory")
 }
 
-/// Lazily unmounts everything at or below `folder`.
-pub fn unmount_below(folder: &Path) -> Result<()> {
+/// Lazily unmounts everything at or below `directory`.
+pub fn unmount_below(directory: &Path) -> Result<()> {
     let mounts = fs::read_to_string("/proc/self/mounts").context("read the mounts")?;
-    let mut points: Vec<PathBuf> =
-        mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(PathBuf::from).filter(|at| at.starts_with(folder)).collect();
+    let mut points: Vec<PathBuf> = mounts
+        .lines()
+        .filter_map(|line| line.split(' ').nth(1))
+        .map(PathBuf::from)
+        .filter(|at| at.starts_with(directory))
+        .collect();
     points.sort();
     for point in points.iter().rev() {
         match umount2(point, MntFlags::MNT_DETACH) {
@@ -120,8 +124,8 @@ pub fn unmount_below(folder: &Path) -> Result<()> {
 }
 
 /// Removes a directory recursively. Succeeds if it does not exist.
-pub fn remove_directory(folder: &Path) -> io::Result<()> {
-    walk::remove(folder)
+pub fn remove_directory(directory: &Path) -> io::Result<()> {
+    walk::remove(directory)
 }
 
 /// The user that a container's process runs as.
@@ -231,33 +235,33 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn overlay_mounts_hundreds_of_layers() {
-        let folder = tempfile::tempdir().unwrap();
-        let long = folder.path().join("a,b:c").join("d".repeat(100));
+        let directory = tempfile::tempdir().unwrap();
+        let long = directory.path().join("a,b:c").join("d".repeat(100));
         let layers: Vec<PathBuf> = (0..300).map(|number| long.join(number.to_string())).collect();
         for (number, layer) in layers.iter().enumerate() {
             fs::create_dir_all(layer).unwrap();
             fs::write(layer.join("highest"), number.to_string()).unwrap();
             fs::write(layer.join(number.to_string()), "").unwrap();
         }
-        let (root, image) = (folder.path().join("root"), folder.path().join("image"));
+        let (root, image) = (directory.path().join("root"), directory.path().join("image"));
         mount_overlay(&layers, &long.join("writable"), &root, 0).unwrap();
         mount_read_only(&layers, &image).unwrap();
-        mount_overlay(&[], &long.join("scratch"), &folder.path().join("scratch"), 0).unwrap();
+        mount_overlay(&[], &long.join("scratch"), &directory.path().join("scratch"), 0).unwrap();
         let seen = [&root, &image].map(|at| (fs::read_to_string(at.join("highest")).unwrap(), fs::read_dir(at).unwrap().count()));
         let written = fs::write(root.join("new"), "").and_then(|()| fs::metadata(long.join("writable/upper/new")));
-        unmount_below(folder.path()).unwrap();
+        unmount_below(directory.path()).unwrap();
         assert_eq!(seen, [("299".to_owned(), 301), ("299".to_owned(), 301)]);
         assert!(written.is_ok());
     }
 
     #[test]
     fn symlinks_resolve_within_container_root() {
-        let folder = tempfile::tempdir().unwrap();
-        let root = folder.path().join("root");
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("root");
         fs::create_dir_all(root.join("store")).unwrap();
         fs::create_dir(root.join("etc")).unwrap();
         fs::write(root.join("store/passwd"), PASSWD).unwrap();
-        fs::write(folder.path().join("secret"), "hidden").unwrap();
+        fs::write(directory.path().join("secret"), "hidden").unwrap();
         std::os::unix::fs::symlink("/store/passwd", root.join("etc/passwd")).unwrap();
         std::os::unix::fs::symlink("../../secret", root.join("etc/group")).unwrap();
         File::create(root.join("etc/long")).unwrap().set_len(1 << 40).unwrap();

@@ -86,10 +86,10 @@ impl Embedded {
     }
 
     async fn build_sandbox(&self, record: &mut SandboxRecord, config: &SandboxConfig) -> Result<(), RuntimeError> {
-        let folder = self.shared.options.sandbox(&record.id);
+        let directory = self.shared.options.sandbox(&record.id);
         let runtime = self.clone();
         let (first, resources, host_ipc) = (record.clone(), config.resources.clone(), config.host_ipc);
-        let place = folder.clone();
+        let place = directory.clone();
         blocking("create sandbox", move || {
             fs::create_dir_all(place.join("containers")).context("create the sandbox's directory")?;
             protect(&place, first.first_user).context("restrict access to the sandbox's directory")?;
@@ -118,7 +118,7 @@ impl Embedded {
         record.shim_pid = started.map_err(|error| failed("start shim", error))?;
         self.connect_network(record, config).await?;
         let whole = record.clone();
-        blocking("create sandbox", move || Ok(records::write(&folder, &whole)?)).await?;
+        blocking("create sandbox", move || Ok(records::write(&directory, &whole)?)).await?;
         let id = record.id.clone();
         let has_ports = !record.host_ports.is_empty();
         self.shared.state.add_sandbox(record.clone(), true);
@@ -292,18 +292,18 @@ impl Embedded {
 
     /// Removes all resources of a sandbox, even a partially created one.
     async fn clean_sandbox(&self, record: &SandboxRecord) -> Result<(), RuntimeError> {
-        let folder = self.shared.options.sandbox(&record.id);
-        kill_shim(record, &folder);
+        let directory = self.shared.options.sandbox(&record.id);
+        kill_shim(record, &directory);
         self.clear_sandbox(record).await?;
         let (runtime, record) = (self.clone(), record.clone());
         // Another sandbox of the pod may be using the pod's cgroup.
         let shared = self.shared.state.sandboxes().iter().any(|other| other.pod_uid == record.pod_uid && other.id != record.id);
         blocking("remove sandbox", move || {
-            rootfs::unmount_below(&folder)?;
+            rootfs::unmount_below(&directory)?;
             if !shared {
                 runtime.shared.options.hierarchies.remove(&record.cgroup)?;
             }
-            rootfs::remove_directory(&folder)?;
+            rootfs::remove_directory(&directory)?;
             runtime.free_users(record.first_user);
             Ok(())
         })
@@ -313,12 +313,12 @@ impl Embedded {
     /// Restores the sandboxes and containers of the previous kubelet process.
     pub(super) async fn restore(&self) -> Result<(), RuntimeError> {
         let sandboxes = self.shared.options.run.join("sandboxes");
-        let folders = fs::read_dir(&sandboxes).map_err(|error| failed("find sandboxes", error))?;
-        for folder in folders.flatten().map(|entry| entry.path()) {
-            let Ok(record) = records::read::<SandboxRecord>(&folder) else {
+        let directories = fs::read_dir(&sandboxes).map_err(|error| failed("find sandboxes", error))?;
+        for dir in directories.flatten().map(|entry| entry.path()) {
+            let Ok(record) = records::read::<SandboxRecord>(&dir) else {
                 // Creation was interrupted before the record was written, so only the directory exists.
-                if let Err(error) = rootfs::remove_directory(&folder) {
-                    tracing::warn!(directory = %folder.display(), %error, "cannot clean up a sandbox yet");
+                if let Err(error) = rootfs::remove_directory(&dir) {
+                    tracing::warn!(directory = %dir.display(), %error, "cannot clean up a sandbox yet");
                 }
                 continue;
             };
@@ -331,10 +331,10 @@ impl Embedded {
             }
             self.shared.addresses.lock().note(&record.addresses().collect::<Vec<_>>(), &record.id);
             self.shared.users.lock().extend(record.first_user);
-            let alive = folder.join(SOCKET).exists() && is_shim(record.shim_pid, &folder);
+            let alive = dir.join(SOCKET).exists() && is_shim(record.shim_pid, &dir);
             let id = record.id.clone();
             self.shared.state.add_sandbox(record, alive);
-            self.restore_containers(&folder);
+            self.restore_containers(&dir);
             if alive {
                 self.shared.cni.adopt(&id);
                 self.listen(id);
@@ -345,8 +345,8 @@ impl Embedded {
         self.remove_unknown_writable()
     }
 
-    fn restore_containers(&self, folder: &Path) {
-        let containers = fs::read_dir(folder.join("containers")).into_iter().flatten().flatten();
+    fn restore_containers(&self, directory: &Path) {
+        let containers = fs::read_dir(directory.join("containers")).into_iter().flatten().flatten();
         for container in containers.map(|entry| entry.path()) {
             if let Ok(record) = records::read::<ContainerRecord>(&container) {
                 let status = fs::read(container.join("status.json")).ok();
@@ -357,15 +357,15 @@ impl Embedded {
 
     /// Removes writable layers that have no container record, as after a reboot.
     fn remove_unknown_writable(&self) -> Result<(), RuntimeError> {
-        let folders = fs::read_dir(self.shared.options.data.join("containers"));
-        let folders = folders.map_err(|error| failed("remove old containers", error))?.flatten();
-        let is_left = |folder: &fs::DirEntry| self.shared.state.container(&folder.file_name().to_string_lossy()).is_none();
-        let left: Vec<_> = folders.filter(is_left).map(|folder| folder.path()).collect();
+        let directories = fs::read_dir(self.shared.options.data.join("containers"));
+        let directories = directories.map_err(|error| failed("remove old containers", error))?.flatten();
+        let is_left = |dir: &fs::DirEntry| self.shared.state.container(&dir.file_name().to_string_lossy()).is_none();
+        let left: Vec<_> = directories.filter(is_left).map(|dir| dir.path()).collect();
         // Delete in the background, because it may be slow. This is safe because container IDs are never reused.
         tokio::task::spawn_blocking(move || {
-            for folder in left {
-                if let Err(error) = rootfs::remove_directory(&folder) {
-                    tracing::warn!(directory = %folder.display(), %error, "cannot remove an orphaned writable layer");
+            for dir in left {
+                if let Err(error) = rootfs::remove_directory(&dir) {
+                    tracing::warn!(directory = %dir.display(), %error, "cannot remove an orphaned writable layer");
                 }
             }
         });
@@ -375,21 +375,22 @@ impl Embedded {
 
 /// Denies other host users access to a pod's files, such as its environment. The root of the pod's user namespace can still
 /// traverse the directory.
-fn protect(folder: &Path, first_user: Option<u32>) -> io::Result<()> {
-    chown(folder, None, first_user)?;
-    fs::set_permissions(folder, Permissions::from_mode(if first_user.is_some() { 0o710 } else { 0o700 }))
+fn protect(directory: &Path, first_user: Option<u32>) -> io::Result<()> {
+    chown(directory, None, first_user)?;
+    fs::set_permissions(directory, Permissions::from_mode(if first_user.is_some() { 0o710 } else { 0o700 }))
 }
 
 /// Whether a process is the sandbox's shim. Guards against PID reuse.
-fn is_shim(pid: u32, folder: &Path) -> bool {
+fn is_shim(pid: u32, directory: &Path) -> bool {
     let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let folder = folder.as_os_str().as_encoded_bytes();
-    arguments.split(|byte| *byte == 0).any(|argument| argument == folder)
+    let directory = directory.as_os_str().as_encoded_bytes();
+    arguments.split(|byte| *byte == 0).any(|argument| argument == directory)
 }
 
-fn kill_shim(record: &SandboxRecord, folder: &Path) {
+fn kill_shim(record: &SandboxRecord, directory: &Path) {
     // The PID is not recorded if the kubelet crashed while starting the shim.
-    let pid = if record.shim_pid == 0 { find_shim(folder) } else { Some(record.shim_pid).filter(|pid| is_shim(*pid, folder)) };
+    let pid =
+        if record.shim_pid == 0 { find_shim(directory) } else { Some(record.shim_pid).filter(|pid| is_shim(*pid, directory)) };
     if let Some(pid) = pid.and_then(|pid| i32::try_from(pid).ok()) {
         // The shim may have exited already.
         let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
@@ -397,9 +398,9 @@ fn kill_shim(record: &SandboxRecord, folder: &Path) {
 }
 
 /// Scans /proc for the PID of a sandbox's shim.
-fn find_shim(folder: &Path) -> Option<u32> {
+fn find_shim(directory: &Path) -> Option<u32> {
     let processes = fs::read_dir("/proc").ok()?.flatten();
-    processes.filter_map(|process| process.file_name().to_str()?.parse().ok()).find(|pid| is_shim(*pid, folder))
+    processes.filter_map(|process| process.file_name().to_str()?.parse().ok()).find(|pid| is_shim(*pid, directory))
 }
 
 #[cfg(test)]
@@ -411,11 +412,11 @@ mod tests {
 
     #[test]
     fn sandbox_directory_is_inaccessible_to_other_users() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let own = nix::unistd::getgid().as_raw();
         for (first_user, mode) in [(None, 0o700), (Some(own), 0o710)] {
-            protect(folder.path(), first_user).unwrap();
-            let metadata = folder.path().metadata().unwrap();
+            protect(directory.path(), first_user).unwrap();
+            let metadata = directory.path().metadata().unwrap();
             assert_eq!((metadata.mode() & 0o777, metadata.gid()), (mode, own));
         }
     }

@@ -135,8 +135,8 @@ mod tests {
 
     #[test]
     fn localhost_profile_is_loaded_or_error_names_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("own.json");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("own.json");
         let wanted = Seccomp::Localhost(file.clone());
         let error = format!("{:#}", local(&wanted).unwrap_err());
         assert!(error.starts_with("cannot load seccomp profile") && error.contains("own.json"), "{error}");

@@ -31,7 +31,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A client for the shim of one sandbox directory.
 #[derive(Clone, Debug)]
 pub struct Shim {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 /// The shim's first reply to a request.
@@ -46,18 +46,18 @@ pub struct Response {
 }
 
 impl Shim {
-    pub fn new(folder: PathBuf) -> Self {
-        Self { folder }
+    pub fn new(directory: PathBuf) -> Self {
+        Self { directory }
     }
 
     /// Starts the shim, waits until it listens, and returns its PID. `ended` is called when it exits.
     pub async fn start(&self, program: &Path, settings: &Settings, ended: impl FnOnce() + Send + 'static) -> Result<u32> {
-        fs::write(self.folder.join(SETTINGS), serde_json::to_vec(settings)?).context("write the shim's settings")?;
+        fs::write(self.directory.join(SETTINGS), serde_json::to_vec(settings)?).context("write the shim's settings")?;
         // Append mode, because the shim truncates the log when it grows too large.
-        let log = fs::File::options().append(true).create(true).open(self.folder.join("shim.log"));
+        let log = fs::File::options().append(true).create(true).open(self.directory.join("shim.log"));
         let log = log.context("create the shim's log")?;
         let mut child = Command::new(program)
-            .arg(&self.folder)
+            .arg(&self.directory)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(log)
@@ -74,7 +74,7 @@ impl Shim {
         if !matches!(read, Ok(Ok(_))) || line.trim() != READY {
             // The shim may have exited already.
             let _ = child.start_kill();
-            let log = fs::read_to_string(self.folder.join("shim.log")).unwrap_or_default();
+            let log = fs::read_to_string(self.directory.join("shim.log")).unwrap_or_default();
             bail!("the shim did not start: {}", log.lines().last().unwrap_or("no message"));
         }
         tokio::spawn(async move {
@@ -87,7 +87,7 @@ impl Shim {
 
     /// Sends a request and waits for the first reply. `Reply::Failed` becomes an error with the shim's message.
     pub async fn call(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Response> {
-        let path = self.folder.join(SOCKET);
+        let path = self.directory.join(SOCKET);
         let answer = tokio::task::spawn_blocking(move || call(&path, &request, &descriptors)).await??;
         match answer.reply {
             Reply::Failed { message } => bail!(message),
@@ -95,16 +95,16 @@ impl Shim {
         }
     }
 
-    /// Calls `heard` with the current status of every container, then with each exit, until the shim disconnects.
-    pub async fn listen(&self, heard: impl Fn(ContainerStatus)) -> Result<()> {
+    /// Calls `on_status` with the current status of every container, then with each exit, until the shim disconnects.
+    pub async fn listen(&self, on_status: impl Fn(ContainerStatus)) -> Result<()> {
         let answer = self.call(Request::Watch, Vec::new()).await?;
         if let Reply::State { containers } = self.call(Request::State, Vec::new()).await?.reply {
-            containers.into_iter().for_each(&heard);
+            containers.into_iter().for_each(&on_status);
         }
         let mut replies = Replies::new(answer)?;
         while let Some(reply) = replies.next().await? {
             if let Reply::Exited(status) = reply {
-                heard(status);
+                on_status(status);
             }
         }
         Ok(())

@@ -15,15 +15,15 @@ use nix::{
     sys::statvfs::{FsFlags, statvfs},
 };
 
-/// Bind-mounts `program` read-only in `folder` and returns its path there. Keeps a mount left by a previous kubelet process.
-pub fn mount_read_only(program: &Path, folder: &Path) -> anyhow::Result<PathBuf> {
-    let at = folder.join(program.file_name().context("the shim's path has no file name")?);
+/// Bind-mounts `program` read-only in `directory` and returns its path there. Keeps a mount left by a previous kubelet process.
+pub fn mount_read_only(program: &Path, directory: &Path) -> anyhow::Result<PathBuf> {
+    let at = directory.join(program.file_name().context("the shim's path has no file name")?);
     if is_read_only(&at) {
         return Ok(at);
     }
-    fs::create_dir_all(folder)?;
+    fs::create_dir_all(directory)?;
     // The root user of a pod's user namespace must also be able to execute the shim.
-    fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
+    fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
     // Do not truncate an existing file: if the kubelet crashed before the read-only remount, it is the executable itself.
     if !at.try_exists()? {
         File::create(&at)?;
@@ -64,13 +64,13 @@ mod tests {
     #[ignore = "needs root"]
     fn interrupted_mount_does_not_truncate_shim_executable() {
         let place = tempfile::tempdir().unwrap();
-        let (program, folder) = (place.path().join("shim"), place.path().join("shown"));
-        let at = folder.join("shim");
+        let (program, directory) = (place.path().join("shim"), place.path().join("shown"));
+        let at = directory.join("shim");
         fs::write(&program, "program").unwrap();
-        fs::create_dir(&folder).unwrap();
+        fs::create_dir(&directory).unwrap();
         File::create(&at).unwrap();
         mount(Some(&program), &at, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
-        assert_eq!(fs::read(mount_read_only(&program, &folder).unwrap()).unwrap(), b"program");
+        assert_eq!(fs::read(mount_read_only(&program, &directory).unwrap()).unwrap(), b"program");
         for _ in 0..2 {
             umount2(&at, MntFlags::MNT_DETACH).unwrap();
         }

@@ -118,9 +118,9 @@ fn mounts(config: &ContainerConfig, place: &HostContext<'_>) -> Vec<Value> {
         // Mount the cgroups explicitly. libcontainer looks them up by its parent's PID, which may refer to a different process.
         mounts.push(mount("/sys/fs/cgroup", "tmpfs", "tmpfs", &["nosuid", "noexec", "nodev", "mode=755"]));
     }
-    for (name, folder) in &place.groups {
+    for (name, directory) in &place.groups {
         let options = ["rbind", "nosuid", "noexec", "nodev", read];
-        mounts.push(mount(&format!("/sys/fs/cgroup/{name}"), "bind", &folder.to_string_lossy(), &options));
+        mounts.push(mount(&format!("/sys/fs/cgroup/{name}"), "bind", &directory.to_string_lossy(), &options));
     }
     // Nested mounts must follow their parents.
     let mut own: Vec<_> = config.mounts.iter().filter(|mount| !is_devices(mount)).collect();

@@ -53,19 +53,19 @@ impl UserNamespace {
 
     /// Like [`rootfs::mount_overlay`], but with idmapped layers.
     pub fn mount_overlay(&self, layers: &[PathBuf], writable: &Path, root: &Path) -> Result<()> {
-        let folder = root.with_extension("layers");
-        let shown: Vec<PathBuf> = (0..layers.len()).map(|number| folder.join(number.to_string())).collect();
+        let directory = root.with_extension("layers");
+        let shown: Vec<PathBuf> = (0..layers.len()).map(|number| directory.join(number.to_string())).collect();
         layers.iter().zip(&shown).try_for_each(|(layer, at)| self.mount_idmapped(layer, at))?;
         rootfs::mount_overlay(&shown, writable, root, self.first)?;
         // The overlay keeps its own references to the layers.
-        rootfs::unmount_below(&folder)?;
-        Ok(rootfs::remove_directory(&folder)?)
+        rootfs::unmount_below(&directory)?;
+        Ok(rootfs::remove_directory(&directory)?)
     }
 
-    /// Replaces the source of each mount with an idmapped mount of it under `folder`.
-    pub fn idmap_mounts(&self, mounts: &mut [Mount], folder: &Path) -> Result<()> {
+    /// Replaces the source of each mount with an idmapped mount of it under `directory`.
+    pub fn idmap_mounts(&self, mounts: &mut [Mount], directory: &Path) -> Result<()> {
         for (number, mount) in mounts.iter_mut().enumerate() {
-            let at = folder.join(number.to_string());
+            let at = directory.join(number.to_string());
             self.mount_idmapped(&mount.host_path, &at)?;
             mount.host_path = at;
         }

@@ -122,8 +122,8 @@ mod tests {
     /// Writes after each step of a rotation, and checks that nothing is lost or duplicated.
     #[tokio::test]
     async fn reader_follows_log_across_rotation() {
-        let folder = tempfile::tempdir().unwrap();
-        let (log, old) = (folder.path().join("0.log"), folder.path().join("0.log.1"));
+        let directory = tempfile::tempdir().unwrap();
+        let (log, old) = (directory.path().join("0.log"), directory.path().join("0.log.1"));
         let mut writer = fs::File::create(&log).unwrap();
         writer.write_all(b"1\n2\n").unwrap();
         let mut reader = Reader::open(log.clone(), Some(1), true).await.unwrap();
@@ -138,7 +138,7 @@ mod tests {
         assert_eq!(all(&mut reader).await, "4\n5\n");
         writer.write_all(b"6\n").unwrap();
         assert_eq!(all(&mut reader).await, "6\n");
-        assert!(Reader::open(folder.path().join("none"), None, true).await.is_err());
+        assert!(Reader::open(directory.path().join("none"), None, true).await.is_err());
     }
 
     #[tokio::test]

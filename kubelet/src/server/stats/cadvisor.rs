@@ -19,15 +19,15 @@ use crate::{
 
 /// Renders `/metrics/cadvisor`.
 pub async fn cadvisor(options: &Options, pods: &Pods) -> String {
-    let figures = gather(options, pods).await;
-    let mut metrics = used(&figures);
-    metrics.extend(limits(&figures));
-    metrics.extend(traffic(&figures));
-    metrics.extend(detail_metrics(options, &figures).await);
+    let stats = gather(options, pods).await;
+    let mut metrics = used(&stats);
+    metrics.extend(limits(&stats));
+    metrics.extend(traffic(&stats));
+    metrics.extend(detail_metrics(options, &stats).await);
     let mut cores = Metric::new("machine_cpu_cores", "gauge", "Number of logical CPU cores.");
     cores.add(&[], number(options.capacity.cpu_millis) / 1000.0);
     let mut memory = Metric::new("machine_memory_bytes", "gauge", "Amount of memory installed on the machine.");
-    memory.add(&[], number(figures.memory_bytes));
+    memory.add(&[], number(stats.memory_bytes));
     metrics.extend([cores, memory]);
     metrics.retain(|metric| !metric.is_empty());
     write(&metrics, None)
@@ -130,9 +130,9 @@ const PARTS: [(&str, &str, &str, Part); 27] = [
     }),
 ];
 
-fn used(figures: &Stats) -> Vec<Metric> {
-    let mut groups = vec![(labels(None, None), &figures.node.node)];
-    for one in &figures.pods {
+fn used(all_stats: &Stats) -> Vec<Metric> {
+    let mut groups = vec![(labels(None, None), &all_stats.node.node)];
+    for one in &all_stats.pods {
         groups.push((labels(Some(&one.pod), None), &one.sandbox.usage));
         groups.extend(one.containers.iter().map(|(container, stats)| (labels(Some(&one.pod), Some(container)), &stats.usage)));
     }
@@ -159,7 +159,7 @@ fn used(figures: &Stats) -> Vec<Metric> {
 }
 
 /// Metrics for containers' limits, start times and writable layer usage.
-fn limits(figures: &Stats) -> [Metric; 9] {
+fn limits(all_stats: &Stats) -> [Metric; 9] {
     let mut memory = Metric::new("container_spec_memory_limit_bytes", "gauge", "Memory limit for the container.");
     let mut swap = Metric::new("container_spec_memory_swap_limit_bytes", "gauge", "Memory swap limit for the container.");
     let mut reserved =
@@ -175,18 +175,18 @@ fn limits(figures: &Stats) -> [Metric; 9] {
         "gauge",
         "Number of bytes that are consumed by the container on this filesystem.",
     );
-    for PodStats { pod, containers, .. } in &figures.pods {
+    for PodStats { pod, containers, .. } in &all_stats.pods {
         for (container, stats) in containers {
             let labels = labels(Some(pod), Some(container));
             add(&mut start, &labels, &[], seconds(u64::try_from(container.started_at).unwrap_or(0)));
             add(&mut written, &labels, &[], number(stats.written_bytes));
-            add(&mut seen, &labels, &[], number(u64::try_from(figures.at.as_second()).unwrap_or(0)));
+            add(&mut seen, &labels, &[], number(u64::try_from(all_stats.at.as_second()).unwrap_or(0)));
             // The kernel's value, rounded to whole pages.
             add(&mut memory, &labels, &[], number(stats.usage.memory_limit.unwrap_or(0)));
             add(&mut swap, &labels, &[], number(stats.usage.swap_limit.unwrap_or(0)));
             add(&mut reserved, &labels, &[], 0.0);
             let Some(spec) = model::container(pod, &container.name) else { continue };
-            let resources = config::resources(pod, spec.resources.as_ref(), figures.memory_bytes);
+            let resources = config::resources(pod, spec.resources.as_ref(), all_stats.memory_bytes);
             let positive = |value: Option<i64>| number(value.and_then(|value| u64::try_from(value).ok()).unwrap_or(0));
             add(&mut shares, &labels, &[], number(resources.cpu_shares.unwrap_or(0)));
             if resources.cpu_quota.is_some() {
@@ -199,7 +199,7 @@ fn limits(figures: &Stats) -> [Metric; 9] {
 }
 
 /// Network metrics of pods.
-fn traffic(figures: &Stats) -> Vec<Metric> {
+fn traffic(stats: &Stats) -> Vec<Metric> {
     type Part = fn(&Traffic) -> u64;
     let parts: [(&str, Part); 4] = [
         ("bytes", |traffic| traffic.bytes),
@@ -216,7 +216,7 @@ fn traffic(figures: &Stats) -> Vec<Metric> {
                 "counter",
                 "Cumulative count on the pod's interface",
             );
-            for one in &figures.pods {
+            for one in &stats.pods {
                 let Some(network) = &one.sandbox.network else { continue };
                 let traffic = if is_sent { &network.sent } else { &network.received };
                 add(&mut metric, &labels(Some(&one.pod), None), &[("interface", "eth0")], number(part(traffic)));

@@ -27,23 +27,24 @@ pub struct ClaimStats {
 }
 
 /// Measures PVC volumes, omitting unresponsive file systems and block volumes.
-pub async fn measure(folders: Vec<ClaimMount>) -> Vec<ClaimStats> {
-    let asked = folders.into_iter().map(async |ClaimMount { volume, claim, path, is_query_in_flight: is_asked, driver }| {
-        let told = tokio::time::timeout(DEADLINE, driver.measure(&path)).await.unwrap_or_default();
-        // The usage of a block volume is unknown.
-        let room = tokio::time::timeout(DEADLINE, stat_file_system(path, is_asked)).await.ok().flatten()?;
-        Some(ClaimStats { volume, claim, file_system: told.room.unwrap_or(room), is_abnormal: told.is_abnormal })
-    });
-    futures::future::join_all(asked).await.into_iter().flatten().collect()
+pub async fn measure(directories: Vec<ClaimMount>) -> Vec<ClaimStats> {
+    let calls =
+        directories.into_iter().map(async |ClaimMount { volume, claim, path, is_query_in_flight: is_in_flight, driver }| {
+            let stats = tokio::time::timeout(DEADLINE, driver.measure(&path)).await.unwrap_or_default();
+            // The usage of a block volume is unknown.
+            let room = tokio::time::timeout(DEADLINE, stat_file_system(path, is_in_flight)).await.ok().flatten()?;
+            Some(ClaimStats { volume, claim, file_system: stats.room.unwrap_or(room), is_abnormal: stats.is_abnormal })
+        });
+    futures::future::join_all(calls).await.into_iter().flatten().collect()
 }
 
-async fn stat_file_system(path: PathBuf, is_asked: Arc<AtomicBool>) -> Option<FileSystem> {
-    if is_asked.swap(true, Ordering::AcqRel) {
+async fn stat_file_system(path: PathBuf, is_in_flight: Arc<AtomicBool>) -> Option<FileSystem> {
+    if is_in_flight.swap(true, Ordering::AcqRel) {
         return None;
     }
     let answer = tokio::task::spawn_blocking(move || {
         let room = path.is_dir().then(|| disk::file_system(&path));
-        is_asked.store(false, Ordering::Release);
+        is_in_flight.store(false, Ordering::Release);
         room
     });
     answer.await.ok().flatten()
@@ -60,14 +61,14 @@ mod tests {
     #[tokio::test]
     async fn hung_file_system_is_not_queried_again() {
         let csi = Arc::new(Csi::without_drivers(&testing::client(&[]), "/none".as_ref()));
-        let folder = |path: &str, is_asked| ClaimMount {
+        let directory = |path: &str, is_in_flight| ClaimMount {
             volume: path.to_owned(),
             claim: "c".to_owned(),
             path: path.into(),
-            is_query_in_flight: Arc::new(AtomicBool::new(is_asked)),
+            is_query_in_flight: Arc::new(AtomicBool::new(is_in_flight)),
             driver: Arc::new(StatsCache::new(&csi)),
         };
-        let found = measure(vec![folder("/", false), folder("/tmp", true), folder("/dev/null", false)]).await;
+        let found = measure(vec![directory("/", false), directory("/tmp", true), directory("/dev/null", false)]).await;
         assert_eq!(found.iter().map(|one| one.volume.as_str()).collect::<Vec<_>>(), ["/"]);
         assert!(found[0].file_system.capacity_bytes > 0);
     }

@@ -8,14 +8,14 @@ use super::{
 use crate::Options;
 
 /// Collects the metrics for all running containers.
-pub(super) async fn detail_metrics(options: &Options, figures: &Stats) -> [Metric; 5] {
+pub(super) async fn detail_metrics(options: &Options, stats: &Stats) -> [Metric; 5] {
     let gauge = |name: &'static str, help| Metric::new(name, "gauge", help);
     let mut processes = gauge("container_processes", "Number of processes running inside the container.");
     let mut files = gauge("container_file_descriptors", "Number of files that the container has open.");
     let mut sockets = gauge("container_sockets", "Number of sockets that the container has open.");
     let mut files_max = gauge("container_ulimits_soft", "Soft ulimit of the container's root process, -1 if unlimited.");
     let mut disks = Metric::new("container_blkio_device_usage_total", "counter", "Bytes transferred to and from the device");
-    for one in &figures.pods {
+    for one in &stats.pods {
         for (container, _) in &one.containers {
             let Ok(details) = options.cgroups.container_details(&container.id).await else { continue };
             let labels = labels(Some(&one.pod), Some(container));

@@ -46,19 +46,19 @@ pub async fn measure(options: &Options, pods: &mut [PodStats]) {
 async fn of_pod(root: PathBuf, pod: Arc<Pod>, logs: Vec<PathBuf>) -> EphemeralUsage {
     let all = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let own = all.iter().filter_map(|volume| Some((volume, volumes::own_folder(&root, &pod, volume)?)));
-    let volumes = own.map(|(volume, folder)| measured(volume, folder));
+    let volumes = own.map(|(volume, directory)| measured(volume, directory));
     let (logs, volumes) = future::join(future::join_all(logs.into_iter().map(dir_size::of)), future::join_all(volumes)).await;
     EphemeralUsage { logs, volumes }
 }
 
-async fn measured(volume: &Volume, folder: PathBuf) -> VolumeUsage {
-    let place = folder.clone();
+async fn measured(volume: &Volume, directory: PathBuf) -> VolumeUsage {
+    let place = directory.clone();
     let room = tokio::task::spawn_blocking(move || disk::file_system(&place)).await.unwrap_or_default();
     let on_disk =
         volume.empty_dir.as_ref().is_some_and(|empty| !matches!(empty.medium.as_deref(), Some(medium) if !medium.is_empty()));
     VolumeUsage {
         name: volume.name.clone(),
-        size: dir_size::of(folder).await,
+        size: dir_size::of(directory).await,
         file_system: room,
         is_on_disk: on_disk || volume.config_map.is_some(),
     }

@@ -62,11 +62,11 @@ pub(super) fn seconds(nanoseconds: u64) -> f64 {
 
 /// Renders `/metrics/resource` for metrics-server.
 pub async fn resource(options: &Options, pods: &Pods) -> String {
-    let figures = gather(options, pods).await;
-    write(&resources(&figures), Some(figures.at.as_millisecond()))
+    let stats = gather(options, pods).await;
+    write(&resources(&stats), Some(stats.at.as_millisecond()))
 }
 
-fn resources(figures: &Stats) -> Vec<Metric> {
+fn resources(all_stats: &Stats) -> Vec<Metric> {
     let counter = |name, help| Metric::new(name, "counter", help);
     let gauge = |name, help| Metric::new(name, "gauge", help);
     let mut container_cpu =
@@ -85,7 +85,7 @@ fn resources(figures: &Stats) -> Vec<Metric> {
     let mut pod_swap = gauge("pod_swap_usage_bytes", "[ALPHA] Current amount of the pod swap usage in bytes");
     let mut failed =
         gauge("resource_scrape_error", "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise");
-    for one in &figures.pods {
+    for one in &all_stats.pods {
         let pod = [("namespace", model::namespace(&one.pod)), ("pod", model::name(&one.pod))];
         for (container, stats) in &one.containers {
             let labels = [("container", container.name.as_str()), pod[0], pod[1]];
@@ -98,9 +98,9 @@ fn resources(figures: &Stats) -> Vec<Metric> {
         pod_memory.add(&pod, number(one.sandbox.usage.memory_working_set));
         pod_swap.add(&pod, number(one.sandbox.usage.memory_swap));
     }
-    node_cpu.add(&[], seconds(figures.node.node.cpu_nanoseconds));
-    node_memory.add(&[], number(figures.node.node.memory_working_set));
-    node_swap.add(&[], number(figures.node.node.memory_swap));
+    node_cpu.add(&[], seconds(all_stats.node.node.cpu_nanoseconds));
+    node_memory.add(&[], number(all_stats.node.node.memory_working_set));
+    node_swap.add(&[], number(all_stats.node.node.memory_swap));
     failed.add(&[], 0.0);
     let containers = [container_cpu, container_memory, container_swap, container_start];
     containers.into_iter().chain([node_cpu, node_memory, node_swap, pod_cpu, pod_memory, pod_swap, failed]).collect()
@@ -108,30 +108,30 @@ fn resources(figures: &Stats) -> Vec<Metric> {
 
 /// Renders the kubelet's own metrics for `/metrics`.
 pub async fn kubelet(options: &Options, pods: &Pods) -> String {
-    let figures = gather(options, pods).await;
+    let stats = gather(options, pods).await;
     let mut name = Metric::new("kubelet_node_name", "gauge", "[ALPHA] The node's name. The count is always 1.");
     name.add(&[("node", &options.node_name)], 1.0);
     let mut running = Metric::new("kubelet_running_pods", "gauge", "[BETA] Number of pods that have a running pod sandbox");
-    running.add(&[], number(figures.pods.len() as u64));
+    running.add(&[], number(stats.pods.len() as u64));
     let mut containers = Metric::new("kubelet_running_containers", "gauge", "[ALPHA] Number of containers currently running");
-    let count: usize = figures.pods.iter().map(|one| one.containers.len()).sum();
+    let count: usize = stats.pods.iter().map(|one| one.containers.len()).sum();
     containers.add(&[("container_state", "running")], number(count as u64));
     let mut build = Metric::new("kubernetes_build_info", "gauge", "[ALPHA] Always 1, labeled with the node's Kubernetes version");
     let labels =
         [("compiler", "rustc"), ("git_version", version::GIT_VERSION), ("major", version::MAJOR), ("minor", version::MINOR)];
     build.add(&labels, 1.0);
-    let mut metrics = vec![name, running, containers, build, total_volumes(&pods.list(), &figures)];
-    metrics.extend(certificate(&(options.certificate)(), figures.at));
+    let mut metrics = vec![name, running, containers, build, total_volumes(&pods.list(), &stats)];
+    metrics.extend(certificate(&(options.certificate)(), stats.at));
     metrics.extend(started(&pods.started.list()));
-    metrics.extend(volumes(&figures));
+    metrics.extend(volumes(&stats));
     write(&metrics, None)
 }
 
 /// Volume counts by plugin: desired (all pods) and actual (pods with a ready sandbox).
-fn total_volumes(pods: &[Arc<Pod>], figures: &Stats) -> Metric {
+fn total_volumes(pods: &[Arc<Pod>], stats: &Stats) -> Metric {
     let help = "[ALPHA] Number of volumes in Volume Manager";
     let mut metric = Metric::new("volume_manager_total_volumes", "gauge", help);
-    let there = figures.pods.iter().map(|one| &one.pod).cloned().collect::<Vec<_>>();
+    let there = stats.pods.iter().map(|one| &one.pod).cloned().collect::<Vec<_>>();
     for (state, pods) in [("desired_state_of_world", pods), ("actual_state_of_world", &there)] {
         let mut counts = BTreeMap::<_, u64>::new();
         for volume in pods.iter().flat_map(|pod| pod.spec.as_ref()?.volumes.as_ref()).flatten() {
@@ -173,13 +173,12 @@ fn started(list: &[(Key, u64)]) -> Vec<Metric> {
 }
 
 /// The `kubelet_volume_stats_*` metrics of PVCs, used by dashboards and alerts.
-fn volumes(figures: &Stats) -> Vec<Metric> {
-    let all = || figures.pods.iter().flat_map(|one| one.claims.iter().map(|claim| (model::namespace(&one.pod), claim)));
+fn volumes(stats: &Stats) -> Vec<Metric> {
+    let all = || stats.pods.iter().flat_map(|one| one.claims.iter().map(|claim| (model::namespace(&one.pod), claim)));
     let metric = |name, help, value: fn(&FileSystem) -> u64| {
         let mut metric = Metric::new(name, "gauge", help);
-        for (namespace, figures) in all() {
-            metric
-                .add(&[("namespace", namespace), ("persistentvolumeclaim", &figures.claim)], number(value(&figures.file_system)));
+        for (namespace, stats) in all() {
+            metric.add(&[("namespace", namespace), ("persistentvolumeclaim", &stats.claim)], number(value(&stats.file_system)));
         }
         metric
     };
@@ -187,9 +186,9 @@ fn volumes(figures: &Stats) -> Vec<Metric> {
     let words = "[ALPHA] Abnormal volume health status. The count is either 1 or 0. 1 indicates the volume is unhealthy, 0 indicates \
                  volume is healthy";
     let mut health = Metric::new("kubelet_volume_stats_health_status_abnormal", "gauge", words);
-    for (namespace, figures) in all() {
-        if let Some(is_abnormal) = figures.is_abnormal {
-            let labels = [("namespace", namespace), ("persistentvolumeclaim", figures.claim.as_str())];
+    for (namespace, stats) in all() {
+        if let Some(is_abnormal) = stats.is_abnormal {
+            let labels = [("namespace", namespace), ("persistentvolumeclaim", stats.claim.as_str())];
             health.add(&labels, number(u64::from(is_abnormal)));
         }
     }
@@ -222,7 +221,7 @@ mod tests {
         pod.metadata.name = Some("web".into());
         pod.metadata.namespace = Some("n".into());
         let usage = Usage { cpu_nanoseconds: 1_500_000_000, memory_working_set: 4096, ..Usage::default() };
-        let figures = Stats {
+        let stats = Stats {
             node: NodeStats { node: usage, ..NodeStats::default() },
             pods: vec![PodStats {
                 pod: Arc::new(pod),
@@ -251,10 +250,10 @@ mod tests {
         assert!(text.contains("{container_type=\"container\",exit_code=\"139\"} 1\n"), "{text}");
         assert!(text.contains("\nkubelet_started_pods_total 3\n"), "{text}");
         assert!(text.contains("\nkubelet_started_containers_total{container_type=\"container\"} 4\n"), "{text}");
-        let text = write(&volumes(&figures), None);
+        let text = write(&volumes(&stats), None);
         assert!(text.contains("kubelet_volume_stats_used_bytes{namespace=\"n\",persistentvolumeclaim=\"c\"} 70\n"), "{text}");
         assert!(text.contains("health_status_abnormal{namespace=\"n\",persistentvolumeclaim=\"c\"} 1\n"), "{text}");
-        let text = write(&resources(&figures), Some(7));
+        let text = write(&resources(&stats), Some(7));
         assert!(text.contains("pod_cpu_usage_seconds_total{namespace=\"n\",pod=\"web\"} 1.5 7\n"), "{text}");
         assert!(text.contains("# TYPE node_memory_working_set_bytes gauge\nnode_memory_working_set_bytes 4096 7\n"), "{text}");
     }

@@ -92,11 +92,11 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
     });
     // Collect the futures first: a stream holding the borrowing closure cannot be used in a spawned task.
     let looks: Vec<_> = looks.collect();
-    let mut figures: Vec<_> = stream::iter(looks).buffer_unordered(CONCURRENCY).filter_map(future::ready).collect().await;
-    figures.sort_by_key(|one| (model::namespace(&one.pod).to_owned(), model::name(&one.pod).to_owned()));
+    let mut all_stats: Vec<_> = stream::iter(looks).buffer_unordered(CONCURRENCY).filter_map(future::ready).collect().await;
+    all_stats.sort_by_key(|one| (model::namespace(&one.pod).to_owned(), model::name(&one.pod).to_owned()));
     Stats {
         node: options.cgroups.node_stats().await.unwrap_or_default(),
-        pods: figures,
+        pods: all_stats,
         memory_bytes: options.capacity.memory_bytes,
         node_name: options.node_name.clone(),
         at: jiff::Timestamp::now(),
@@ -125,8 +125,8 @@ pub fn configuration(options: &Options) -> Value {
         hard.entry(name).or_insert_with(|| "0%".to_owned());
     }
     let soft = eviction.soft.iter().map(|(signal, (least, _))| (*signal, *least)).collect();
-    let patience: BTreeMap<_, _> =
-        eviction.soft.iter().map(|(signal, (_, patience))| (signal.name(), in_words(*patience))).collect();
+    let grace_period: BTreeMap<_, _> =
+        eviction.soft.iter().map(|(signal, (_, grace_period))| (signal.name(), in_words(*grace_period))).collect();
     let shutdown = configuration
         .shutdown
         .iter()
@@ -164,7 +164,7 @@ pub fn configuration(options: &Options) -> Value {
         "containerRuntimeEndpoint": configuration.runtime_endpoint.as_ref().map(ToString::to_string).unwrap_or_default(),
         "evictionHard": hard,
         "evictionSoft": thresholds(&soft),
-        "evictionSoftGracePeriod": patience,
+        "evictionSoftGracePeriod": grace_period,
         "evictionMinimumReclaim": thresholds(&eviction.reclaim),
         "evictionMaxPodGracePeriod": eviction.grace_max.as_secs(),
         "evictionPressureTransitionPeriod": in_words(eviction.transition),
@@ -176,13 +176,13 @@ pub fn configuration(options: &Options) -> Value {
         "maxParallelImagePulls": configuration.pulls_max,
         "imagePullCredentialsVerificationPolicy": configuration.verification.policy(),
     });
-    let mut told = fixed_values();
-    told.extend(
+    let mut fields = fixed_values();
+    fields.extend(
         [own, images_and_eviction]
             .iter()
             .filter_map(Value::as_object)
             .flatten()
             .map(|(name, value)| (name.clone(), value.clone())),
     );
-    json!({ "kubeletconfig": told })
+    json!({ "kubeletconfig": fields })
 }

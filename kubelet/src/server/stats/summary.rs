@@ -16,11 +16,11 @@ use crate::{
 
 /// The response to `kubectl get --raw /api/v1/nodes/NAME/proxy/stats/summary`.
 pub async fn summary(options: &Options, pods: &Pods, rates: &Mutex<Rates>) -> Value {
-    let mut figures = gather(options, pods).await;
-    ephemeral_storage::measure(options, &mut figures.pods).await;
-    let now = figures.at;
-    rates.lock().update(now, usages(&mut figures));
-    let mut summary = render(&figures);
+    let mut stats = gather(options, pods).await;
+    ephemeral_storage::measure(options, &mut stats.pods).await;
+    let now = stats.at;
+    rates.lock().update(now, usages(&mut stats));
+    let mut summary = render(&stats);
     add_host_stats(&mut summary["node"], &time(now));
     summary
 }
@@ -57,14 +57,14 @@ fn network(at: &str, interfaces: &[(&str, Network)]) -> Value {
 }
 
 /// Returns the `Usage` of every cgroup that needs a CPU rate, each with a stable, unique key.
-fn usages(figures: &mut Stats) -> impl Iterator<Item = (String, &mut Usage)> {
-    let pods = figures.pods.iter_mut().flat_map(|one| {
+fn usages(all_stats: &mut Stats) -> impl Iterator<Item = (String, &mut Usage)> {
+    let pods = all_stats.pods.iter_mut().flat_map(|one| {
         let pod = (model::uid(&one.pod).to_owned(), &mut one.sandbox.usage);
         let containers = one.containers.iter_mut().map(|(container, stats)| (container.id.clone(), &mut stats.usage));
         std::iter::once(pod).chain(containers)
     });
-    let node = [("node".to_owned(), &mut figures.node.node), ("pods".to_owned(), &mut figures.node.pods)];
-    let system = figures.node.system.as_mut().map(|(usage, _)| ("system".to_owned(), usage));
+    let node = [("node".to_owned(), &mut all_stats.node.node), ("pods".to_owned(), &mut all_stats.node.pods)];
+    let system = all_stats.node.system.as_mut().map(|(usage, _)| ("system".to_owned(), usage));
     node.into_iter().chain(system).chain(pods)
 }
 
@@ -86,13 +86,13 @@ fn cpu(at: &str, usage: &Usage) -> Value {
 }
 
 /// Adds PSI if the kernel reports it. Totals are in microseconds, as in Kubernetes' kubelet.
-fn add_pressure(figures: &mut Value, pressure: Option<Pressure>) {
+fn add_pressure(stats: &mut Value, pressure: Option<Pressure>) {
     let stall = |stall: Stall| {
         let [avg10, avg60, avg300] = stall.averages.map(|average| f64::from(average) / 100.0);
         json!({ "total": stall.microseconds, "avg10": avg10, "avg60": avg60, "avg300": avg300 })
     };
     if let Some(pressure) = pressure {
-        figures["psi"] = json!({ "full": stall(pressure.full), "some": stall(pressure.some) });
+        stats["psi"] = json!({ "full": stall(pressure.full), "some": stall(pressure.some) });
     }
 }
 
@@ -148,20 +148,20 @@ fn container(at: &str, room: &FileSystem, (container, stats): &(Container, Conta
     with_disks(summary, at, &stats.usage)
 }
 
-fn pod(at: &str, room: &FileSystem, figures: &PodStats) -> Value {
-    let usage = &figures.sandbox.usage;
-    let kept = &figures.ephemeral_usage;
-    let written = figures.containers.iter().map(|(_, stats)| (stats.written_bytes, stats.written_inodes));
+fn pod(at: &str, room: &FileSystem, all_stats: &PodStats) -> Value {
+    let usage = &all_stats.sandbox.usage;
+    let kept = &all_stats.ephemeral_usage;
+    let written = all_stats.containers.iter().map(|(_, stats)| (stats.written_bytes, stats.written_inodes));
     let volumes = kept.volumes.iter().filter(|volume| volume.is_on_disk).map(|volume| volume.size);
     let written = written.chain(kept.logs.iter().copied()).chain(volumes);
     let written: (u64, u64) = written.fold((0, 0), |sum, (bytes, inodes)| (sum.0 + bytes, sum.1 + inodes));
     let logs = kept.logs.iter().copied().chain(std::iter::repeat((0, 0)));
     let mut summary = json!({
         "podRef": {
-            "name": model::name(&figures.pod), "namespace": model::namespace(&figures.pod), "uid": model::uid(&figures.pod),
+            "name": model::name(&all_stats.pod), "namespace": model::namespace(&all_stats.pod), "uid": model::uid(&all_stats.pod),
         },
-        "startTime": time_of(figures.started_at),
-        "containers": figures.containers.iter().zip(logs).map(|(one, log)| container(at, room, one, log)).collect::<Vec<_>>(),
+        "startTime": time_of(all_stats.started_at),
+        "containers": all_stats.containers.iter().zip(logs).map(|(one, log)| container(at, room, one, log)).collect::<Vec<_>>(),
         "cpu": cpu(at, usage),
         "memory": memory(at, usage, None),
         "ephemeral-storage": file_system(at, room, written.0, written.1),
@@ -177,46 +177,46 @@ fn pod(at: &str, room: &FileSystem, figures: &PodStats) -> Value {
         let used = room.capacity_bytes.saturating_sub(room.available_bytes);
         let mut volume = file_system(at, room, used, room.inodes.saturating_sub(room.inodes_free));
         volume["name"] = json!(claim.volume);
-        volume["pvcRef"] = json!({ "name": claim.claim, "namespace": model::namespace(&figures.pod) });
+        volume["pvcRef"] = json!({ "name": claim.claim, "namespace": model::namespace(&all_stats.pod) });
         volume
     };
-    let volumes: Vec<_> = kept.volumes.iter().map(own).chain(figures.claims.iter().map(claimed)).collect();
+    let volumes: Vec<_> = kept.volumes.iter().map(own).chain(all_stats.claims.iter().map(claimed)).collect();
     if !volumes.is_empty() {
         summary["volume"] = json!(volumes);
     }
-    if let Some(carried) = figures.sandbox.network {
+    if let Some(carried) = all_stats.sandbox.network {
         summary["network"] = network(at, &[("eth0", carried)]);
     }
     with_disks(summary, at, usage)
 }
 
-fn render(figures: &Stats) -> Value {
-    let at = time(figures.at);
-    let room = &figures.node.file_system;
+fn render(stats: &Stats) -> Value {
+    let at = time(stats.at);
+    let room = &stats.node.file_system;
     let used = room.capacity_bytes.saturating_sub(room.available_bytes);
     let inodes_used = room.inodes.saturating_sub(room.inodes_free);
-    let available = figures.memory_bytes.saturating_sub(figures.node.node.memory_working_set);
+    let available = stats.memory_bytes.saturating_sub(stats.node.node.memory_working_set);
     // The kubelet and the runtime are one process, so both report its usage, as Kubernetes does for a shared cgroup.
-    let system = figures.node.system.iter().flat_map(|system| ["kubelet", "runtime"].map(|name| (name, system)));
-    let pods_of_node = (figures.node.pods, figures.node.pods_since);
+    let system = stats.node.system.iter().flat_map(|system| ["kubelet", "runtime"].map(|name| (name, system)));
+    let pods_of_node = (stats.node.pods, stats.node.pods_since);
     let groups = system.chain([("pods", &pods_of_node)]).map(|(name, (usage, since))| {
         let group = json!({
             "name": name, "startTime": time_of(*since), "cpu": cpu(&at, usage), "memory": memory(&at, usage, None),
         });
         with_disks(group, &at, usage)
     });
-    let images = file_system(&at, room, figures.node.image_bytes, inodes_used);
+    let images = file_system(&at, room, stats.node.image_bytes, inodes_used);
     let node = json!({
-        "nodeName": figures.node_name,
+        "nodeName": stats.node_name,
         "systemContainers": groups.collect::<Vec<_>>(),
-        "cpu": cpu(&at, &figures.node.node),
-        "memory": memory(&at, &figures.node.node, Some(available)),
+        "cpu": cpu(&at, &stats.node.node),
+        "memory": memory(&at, &stats.node.node, Some(available)),
         "fs": file_system(&at, room, used, inodes_used),
         "runtime": { "imageFs": images, "containerFs": images },
     });
     json!({
-        "node": with_disks(node, &at, &figures.node.node),
-        "pods": figures.pods.iter().map(|one| pod(&at, room, one)).collect::<Vec<_>>(),
+        "node": with_disks(node, &at, &stats.node.node),
+        "pods": stats.pods.iter().map(|one| pod(&at, room, one)).collect::<Vec<_>>(),
     })
 }
 
@@ -245,7 +245,7 @@ mod tests {
         };
         let mut pod = Pod::default();
         pod.metadata.name = Some("web".into());
-        let figures = Stats {
+        let stats = Stats {
             node: NodeStats {
                 node: Usage { memory_working_set: 30, ..Usage::default() },
                 system: Some((Usage { memory_rss: 6, ..Usage::default() }, 0)),
@@ -271,7 +271,7 @@ mod tests {
             node_name: "a".into(),
             at: Timestamp::UNIX_EPOCH,
         };
-        let mut shown = render(&figures);
+        let mut shown = render(&stats);
         add_host_stats(&mut shown["node"], "now");
         let groups = shown["node"]["systemContainers"].as_array().into_iter().flatten();
         let groups: Vec<_> = groups.map(|group| (group["name"].as_str(), group["memory"]["rssBytes"].as_u64())).collect();

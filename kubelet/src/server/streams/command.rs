@@ -93,15 +93,15 @@ impl Streams {
 
     fn join(self, protocol: &str) -> Remote {
         let (sender, incoming) = mpsc::channel(MESSAGES_MAX);
-        let (outgoing, mut said) = mpsc::channel(MESSAGES_MAX);
+        let (outgoing, mut receiver) = mpsc::channel(MESSAGES_MAX);
         let Self { error, stdin, stdout, stderr, resize, more } = self;
         if let Some(spdy::Stream { mut contents, sender: back, .. }) = stdin {
             let sender = sender.clone();
             tokio::spawn(async move {
                 // Keep the server's side of stdin open, or the client stops sending.
                 let _back = back;
-                while let Some(piece) = contents.recv().await {
-                    if sender.send(Incoming::Input(piece)).await.is_err() {
+                while let Some(chunk) = contents.recv().await {
+                    if sender.send(Incoming::Input(chunk)).await.is_err() {
                         return;
                     }
                 }
@@ -133,17 +133,17 @@ impl Streams {
         }
         let status = protocol == PROTOCOLS[0];
         tokio::spawn(async move {
-            while let Some(said) = said.recv().await {
-                let (stream, piece) = match said {
+            while let Some(receiver) = receiver.recv().await {
+                let (stream, chunk) = match receiver {
                     Outgoing::Begun => continue,
-                    Outgoing::Output(piece) => (&stdout, piece),
-                    Outgoing::Errors(piece) => (&stderr, piece),
+                    Outgoing::Output(chunk) => (&stdout, chunk),
+                    Outgoing::Errors(chunk) => (&stderr, chunk),
                     Outgoing::Result(result) if status => (&error, result.to_string().into()),
                     Outgoing::Result(result) if result["status"] == "Success" => continue,
                     Outgoing::Result(result) => (&error, result["message"].as_str().unwrap_or_default().to_owned().into()),
                 };
                 if let Some(stream) = stream
-                    && !stream.sender.send(piece).await
+                    && !stream.sender.send(chunk).await
                 {
                     return;
                 }

@@ -122,8 +122,8 @@ type Connection = TokioIo<Upgraded>;
 /// Queues received data; returns false if the receiver was dropped. Copies it into small chunks, because queues are bounded by
 /// message count and a message or its backing buffer may be many megabytes.
 async fn queue<T>(contents: &[u8], to: &mpsc::Sender<T>, message: fn(Bytes) -> T) -> bool {
-    for piece in contents.chunks(CHUNK_BYTES) {
-        if to.send(message(Bytes::copy_from_slice(piece))).await.is_err() {
+    for chunk in contents.chunks(CHUNK_BYTES) {
+        if to.send(message(Bytes::copy_from_slice(chunk))).await.is_err() {
             return false;
         }
     }
@@ -198,11 +198,11 @@ async fn run(remote: Remote, session: ExecSession) {
     let Remote { mut incoming, outgoing } = remote;
     let ExecSession { mut stdin, mut stdout, mut stderr, resize, exit, ends_with_input } = session;
     let input = async {
-        while let Some(said) = incoming.recv().await {
-            match said {
-                Incoming::Input(piece) => {
+        while let Some(received) = incoming.recv().await {
+            match received {
+                Incoming::Input(chunk) => {
                     if let Some(sender) = &stdin
-                        && sender.send(piece).await.is_err()
+                        && sender.send(chunk).await.is_err()
                     {
                         stdin = None;
                     }
@@ -228,8 +228,8 @@ async fn run(remote: Remote, session: ExecSession) {
         let (mut out_open, mut err_open) = (true, true);
         while out_open || err_open {
             let message = tokio::select! {
-                piece = stdout.recv(), if out_open => piece.map(Outgoing::Output).ok_or(&mut out_open),
-                piece = stderr.recv(), if err_open => piece.map(Outgoing::Errors).ok_or(&mut err_open),
+                chunk = stdout.recv(), if out_open => chunk.map(Outgoing::Output).ok_or(&mut out_open),
+                chunk = stderr.recv(), if err_open => chunk.map(Outgoing::Errors).ok_or(&mut err_open),
             };
             match message {
                 Ok(message) => {
@@ -267,7 +267,7 @@ mod tests {
     #[tokio::test]
     async fn session_relays_input_and_output_then_sends_result() {
         let (client, incoming) = mpsc::channel(4);
-        let (outgoing, mut told) = mpsc::channel(4);
+        let (outgoing, mut receiver) = mpsc::channel(4);
         let (stdin, mut typed) = mpsc::channel(4);
         let (output, stdout) = mpsc::channel(4);
         let (_, stderr) = mpsc::channel(1);
@@ -281,15 +281,15 @@ mod tests {
         output.send(Bytes::from_static(b"out")).await.unwrap();
         drop(output);
         ended.send(Ok(0)).unwrap();
-        assert!(matches!(told.recv().await, Some(Outgoing::Output(piece)) if piece == "out"));
-        assert!(matches!(told.recv().await, Some(Outgoing::Result(status)) if status["status"] == "Success"));
+        assert!(matches!(receiver.recv().await, Some(Outgoing::Output(chunk)) if chunk == "out"));
+        assert!(matches!(receiver.recv().await, Some(Outgoing::Result(status)) if status["status"] == "Success"));
         session.await.unwrap();
     }
 
     #[tokio::test]
     async fn closing_stdin_detaches_from_running_container() {
         let (client, incoming) = mpsc::channel(4);
-        let (outgoing, mut told) = mpsc::channel(4);
+        let (outgoing, mut receiver) = mpsc::channel(4);
         let ((stdin, mut typed), (_output, stdout), (_errors, stderr)) = (mpsc::channel(4), mpsc::channel(1), mpsc::channel(1));
         let (_ended, exit) = tokio::sync::oneshot::channel();
         let session = ExecSession { stdin: Some(stdin), stdout, stderr, resize: None, exit, ends_with_input: true };
@@ -297,6 +297,6 @@ mod tests {
         client.send(Incoming::EndOfInput).await.unwrap();
         run(Remote { incoming, outgoing }, session).await;
         assert_eq!(typed.recv().await.unwrap(), "hello");
-        assert!(matches!(told.recv().await, Some(Outgoing::Result(status)) if status["status"] == "Success"));
+        assert!(matches!(receiver.recv().await, Some(Outgoing::Result(status)) if status["status"] == "Success"));
     }
 }

@@ -33,23 +33,23 @@ pub fn ports(parameters: &[String]) -> Result<Vec<u16>, String> {
 /// Forwards ports until the pod has closed them all or the client disconnects.
 pub async fn forward(target: Target, connection: Connection, protocol: Protocol, ports: Vec<u16>) {
     let (mut sink, mut source) = socket_of(connection).await.split();
-    let (said, mut to_say) = mpsc::channel::<(u8, Bytes)>(MESSAGES_MAX);
+    let (sender, mut to_say) = mpsc::channel::<(u8, Bytes)>(MESSAGES_MAX);
     let (inputs, contents): (Vec<_>, Vec<_>) = ports.iter().map(|_| mpsc::channel::<Bytes>(MESSAGES_MAX)).unzip();
     let incoming = async {
         while let Some(Ok(message)) = source.next().await {
             if matches!(message, Message::Close(_)) {
                 break;
             }
-            let Some((channel, piece)) = protocol.read(message).filter(|(channel, _)| channel % 2 == 0) else { continue };
+            let Some((channel, chunk)) = protocol.read(message).filter(|(channel, _)| channel % 2 == 0) else { continue };
             if let Some(input) = inputs.get(usize::from(channel / 2)) {
                 // The pod may have closed its end.
-                queue(&piece, input, std::convert::identity).await;
+                queue(&chunk, input, std::convert::identity).await;
             }
         }
     };
     let outgoing = async {
-        while let Some((channel, piece)) = to_say.recv().await {
-            if sink.send(protocol.message(channel, &piece)).await.is_err() {
+        while let Some((channel, chunk)) = to_say.recv().await {
+            if sink.send(protocol.message(channel, &chunk)).await.is_err() {
                 return;
             }
         }
@@ -58,9 +58,9 @@ pub async fn forward(target: Target, connection: Connection, protocol: Protocol,
     };
     let mut joined = JoinSet::new();
     for ((channel, port), contents) in (0..=u8::MAX).step_by(2).zip(ports).zip(contents) {
-        joined.spawn(join(target.clone(), channel, port, contents, said.clone()));
+        joined.spawn(join(target.clone(), channel, port, contents, sender.clone()));
     }
-    drop(said);
+    drop(sender);
     // Returning drops `joined`, which aborts the remaining forwards.
     tokio::select! {
         () = incoming => {}
@@ -68,12 +68,12 @@ pub async fn forward(target: Target, connection: Connection, protocol: Protocol,
     }
 }
 
-async fn join(target: Target, channel: u8, port: u16, contents: mpsc::Receiver<Bytes>, said: mpsc::Sender<(u8, Bytes)>) {
+async fn join(target: Target, channel: u8, port: u16, contents: mpsc::Receiver<Bytes>, sender: mpsc::Sender<(u8, Bytes)>) {
     for channel in [channel, channel + 1] {
         // The client may have disconnected, so send errors are ignored here and below.
-        let _ = said.send((channel, Bytes::copy_from_slice(&port.to_le_bytes()))).await;
+        let _ = sender.send((channel, Bytes::copy_from_slice(&port.to_le_bytes()))).await;
     }
-    if let Err(words) = target.join(&port.to_string(), contents, Output::Channel(channel, said.clone())).await {
-        let _ = said.send((channel + 1, Bytes::from(words))).await;
+    if let Err(words) = target.join(&port.to_string(), contents, Output::Channel(channel, sender.clone())).await {
+        let _ = sender.send((channel + 1, Bytes::from(words))).await;
     }
 }

@@ -144,10 +144,10 @@ pub(super) enum Output {
 
 impl Output {
     /// Returns false if the client has disconnected.
-    async fn send(&self, piece: Bytes) -> bool {
+    async fn send(&self, chunk: Bytes) -> bool {
         match self {
-            Self::Stream(sender) => sender.send(piece).await,
-            Self::Channel(number, sender) => sender.send((*number, piece)).await.is_ok(),
+            Self::Stream(sender) => sender.send(chunk).await,
+            Self::Channel(number, sender) => sender.send((*number, chunk)).await.is_ok(),
         }
     }
 }
@@ -167,8 +167,8 @@ impl Target {
 async fn copy(connection: impl PortStream, mut contents: mpsc::Receiver<Bytes>, output: Output) -> Result<(), String> {
     let (mut from, mut to) = tokio::io::split(connection);
     let inward = async {
-        while let Some(piece) = contents.recv().await {
-            if to.write_all(&piece).await.is_err() {
+        while let Some(chunk) = contents.recv().await {
+            if to.write_all(&chunk).await.is_err() {
                 break;
             }
         }

@@ -91,11 +91,11 @@ impl Protocol {
         Message::Binary(bytes.freeze())
     }
 
-    fn outgoing(self, said: &Outgoing) -> Option<Message> {
-        match said {
+    fn outgoing(self, item: &Outgoing) -> Option<Message> {
+        match item {
             Outgoing::Begun => None,
-            Outgoing::Output(piece) => Some(self.message(OUTPUT, piece)),
-            Outgoing::Errors(piece) => Some(self.message(ERRORS, piece)),
+            Outgoing::Output(chunk) => Some(self.message(OUTPUT, chunk)),
+            Outgoing::Errors(chunk) => Some(self.message(ERRORS, chunk)),
             Outgoing::Result(status) if self.status => Some(self.message(RESULT, status.to_string().as_bytes())),
             Outgoing::Result(status) if status["status"] == "Success" => None,
             Outgoing::Result(status) => Some(self.message(RESULT, status["message"].as_str().unwrap_or_default().as_bytes())),
@@ -167,8 +167,8 @@ where
     let socket = socket_of(connection).await;
     let (mut sink, mut source) = socket.split();
     let (sender, incoming) = mpsc::channel(MESSAGES_MAX);
-    let (outgoing, mut said) = mpsc::channel::<Outgoing>(MESSAGES_MAX);
-    let (until_all_is_said, all_said) = oneshot::channel::<()>();
+    let (outgoing, mut receiver) = mpsc::channel::<Outgoing>(MESSAGES_MAX);
+    let (until_drained, drained) = oneshot::channel::<()>();
     tokio::spawn(async move {
         let read = async {
             while let Some(Ok(message)) = source.next().await {
@@ -185,7 +185,7 @@ where
         };
         let linger = async {
             // Completes when the writer task drops the sender.
-            let _ = all_said.await;
+            let _ = drained.await;
             tokio::time::sleep(LINGER).await;
         };
         tokio::select! {
@@ -194,13 +194,13 @@ where
         }
     });
     tokio::spawn(async move {
-        let _until_all_is_said = until_all_is_said;
+        let _until_drained = until_drained;
         let mut open = true;
-        while let (true, Some(said)) = (open, said.recv().await) {
-            let message = match said {
+        while let (true, Some(receiver)) = (open, receiver.recv().await) {
+            let message = match receiver {
                 // An empty message signals that the session has started.
                 Outgoing::Begun => Some(protocol.message(if wanted.stdout { OUTPUT } else { RESULT }, b"")),
-                said => protocol.outgoing(&said),
+                receiver => protocol.outgoing(&receiver),
             };
             if let Some(message) = message {
                 open = sink.send(message).await.is_ok();
@@ -279,12 +279,12 @@ mod tests {
             }
         };
         assert!(tokio::time::timeout(LINGER, flood).await.is_err(), "all input was accepted without backpressure");
-        let mut heard = 0;
-        while heard < 1 << 20 {
-            let Some(Incoming::Input(piece)) = remote.incoming.recv().await else { panic!("input is lost") };
-            heard += piece.len();
+        let mut count = 0;
+        while count < 1 << 20 {
+            let Some(Incoming::Input(chunk)) = remote.incoming.recv().await else { panic!("input is lost") };
+            count += chunk.len();
         }
-        assert_eq!(heard, 1 << 20);
+        assert_eq!(count, 1 << 20);
     }
 
     fn chosen(offer: &str) -> Result<&'static str, String> {
@@ -323,8 +323,8 @@ mod tests {
             // One message in two frames, with all-zero masks.
             let head = [vec![0x02, 0xff], u64::try_from(MESSAGE_BYTES_MAX).unwrap().to_be_bytes().to_vec(), vec![0; 4]].concat();
             let last = vec![0x80, 0x80 | more, 0, 0, 0, 0];
-            let said: Vec<u8> = [head, vec![0; MESSAGE_BYTES_MAX], last, vec![0; usize::from(more)]].concat();
-            let mut socket = socket_of(tokio::io::join(said.as_slice(), tokio::io::sink())).await;
+            let data: Vec<u8> = [head, vec![0; MESSAGE_BYTES_MAX], last, vec![0; usize::from(more)]].concat();
+            let mut socket = socket_of(tokio::io::join(data.as_slice(), tokio::io::sink())).await;
             assert_eq!(socket.next().await.unwrap().ok().map(|message| message.len()), taken);
         }
     }

@@ -31,15 +31,15 @@ impl Approval {
     pub fn of(definition: &Value) -> Option<Self> {
         let group = text(definition, "/spec/group");
         let is_protected = ["k8s.io", "kubernetes.io"].iter().any(|own| group == *own || group.ends_with(&format!(".{own}")));
-        let said = meta::annotation(definition, APPROVAL).unwrap_or_default();
-        let is_address = said.split_once("://").is_some_and(|(scheme, host)| !scheme.is_empty() && !host.is_empty());
+        let annotated = meta::annotation(definition, APPROVAL).unwrap_or_default();
+        let is_address = annotated.split_once("://").is_some_and(|(scheme, host)| !scheme.is_empty() && !host.is_empty());
         is_protected.then(|| {
-            if said.is_empty() {
+            if annotated.is_empty() {
                 Self::Missing(format!("protected groups must have approval annotation {APPROVAL:?}, {SEE}"))
-            } else if said.starts_with("unapproved") {
-                Self::Bypassed(format!("not approved: {said:?}"))
+            } else if annotated.starts_with("unapproved") {
+                Self::Bypassed(format!("not approved: {annotated:?}"))
             } else if is_address {
-                Self::Given(format!("approved in {said}"))
+                Self::Given(format!("approved in {annotated}"))
             } else {
                 let either = "with either a URL or a reason starting with \"unapproved\"";
                 Self::Invalid(format!("protected groups must have approval annotation {APPROVAL:?} {either}, {SEE}"))
@@ -67,8 +67,8 @@ mod tests {
 
     #[test]
     fn approval_condition_reflects_annotation_in_protected_groups() {
-        let condition = |group: &str, said: &str| {
-            let mut definition = json!({ "metadata": { "annotations": { APPROVAL: said } }, "spec": { "group": group } });
+        let condition = |group: &str, annotation: &str| {
+            let mut definition = json!({ "metadata": { "annotations": { APPROVAL: annotation } }, "spec": { "group": group } });
             set_approval_condition(&mut definition, Timestamp::UNIX_EPOCH);
             let condition = &definition["status"]["conditions"][0];
             format!("{} {}", condition["status"].as_str().unwrap_or("none"), condition["reason"].as_str().unwrap_or_default())

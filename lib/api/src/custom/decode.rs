@@ -138,7 +138,7 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Strin
 /// Checks that an embedded resource's `apiVersion` and `kind` are strings, and normalizes its metadata.
 fn clean_embedded_resource(object: &mut Map<String, Value>, path: &Path<'_>, unknown: &mut Vec<String>) -> Result<(), String> {
     for name in ["apiVersion", "kind"] {
-        if let Some(other) = object.get(name).filter(|said| !said.is_string()) {
+        if let Some(other) = object.get(name).filter(|value| !value.is_string()) {
             return Err(FieldError::invalid(format!("{path}.{name}"), other, "must be a string").to_string());
         }
     }

@@ -144,8 +144,8 @@ impl DefaultsValidator<'_> {
             found = validate::validate(default, None, schema);
         }
         if found.is_empty()
-            && let (Some(rules), mistakes) = rules::compile(schema, path)
-            && mistakes.is_empty()
+            && let (Some(rules), problems) = rules::compile(schema, path)
+            && problems.is_empty()
         {
             // Evaluate transition rules with the default as `oldSelf`.
             found = rules.validate_within(default, Some(default), &mut self.budget);
@@ -197,17 +197,17 @@ mod tests {
         let fields: serde_json::Map<String, Value> = (0..100).map(|number| (format!("f{number}"), field.clone())).collect();
         let mut errors = Vec::new();
         check("s", &Schema::parse(&json!({"type": "object", "properties": fields})), &mut errors);
-        let told: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        assert!(told.len() == 1 && told[0].contains("running out of cost budget"), "{told:?}");
+        let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        assert!(messages.len() == 1 && messages[0].contains("running out of cost budget"), "{messages:?}");
     }
 
     #[test]
     fn unknown_metadata_is_pruned_from_embedded_resource_defaults() {
         let text = |default: &str| json!({"type": "string", "default": default});
         let object = json!({"apiVersion": "v1", "kind": "Foo", "metadata": {"name": "Bar", "unknown": "x"}});
-        let inner = |what: &str, said: Value| {
+        let inner = |what: &str, given: Value| {
             let mut schema = json!({"type": "object", "x-kubernetes-embedded-resource": true});
-            schema[what] = said;
+            schema[what] = given;
             schema
         };
         let metadata = json!({"type": "object", "properties": {"name": text("Bar"), "unknown": text("x")}});

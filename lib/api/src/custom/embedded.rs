@@ -44,12 +44,12 @@ fn visit(value: &Value, schema: &Schema, path: &Path<'_>, errors: &mut Vec<Field
 fn check(object: &Value, fields: &Map<String, Value>, path: &Path<'_>, errors: &mut Vec<FieldError>) {
     for name in ["apiVersion", "kind"] {
         let field = &Path::Field(path, name);
-        let mistake = match fields.get(name) {
+        let problem = match fields.get(name) {
             None => Some(FieldError::required(field, "")),
             Some(Value::String(text)) => wrong(name, text).map(|why| FieldError::invalid(field, &text.as_str().into(), why)),
             Some(other) => Some(FieldError::invalid(field, other, "must be a string")),
         };
-        errors.extend(mistake);
+        errors.extend(problem);
     }
     let mut of_metadata = Vec::new();
     let name = meta::name(object);

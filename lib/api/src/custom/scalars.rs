@@ -58,8 +58,8 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> O
     let checked = value.as_i64().map_or_else(|| whole(number), |whole| Some(whole.into()));
     outcome.add_all(out_of_range("Checked", checked, schema, path));
     if let Some(factor) = checks.multiple_of {
-        let (factor, mistake) = limit("MultipleOf", factor, value, schema, path);
-        outcome.add_all(mistake);
+        let (factor, problem) = limit("MultipleOf", factor, value, schema, path);
+        outcome.add_all(problem);
         if factor <= 0.0 {
             let detail = format!("factor MultipleOf declared for {path} must be positive: {factor}");
             outcome.add(error(ErrorType::Invalid, path, json!(factor as i64), detail));
@@ -68,8 +68,8 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> O
         }
     }
     if let Some(min) = checks.minimum {
-        let (min, mistake) = limit("Minimum boundary", min, value, schema, path);
-        outcome.add_all(mistake);
+        let (min, problem) = limit("Minimum boundary", min, value, schema, path);
+        outcome.add_all(problem);
         if checks.exclusive_minimum && number <= min {
             outcome.add(broken(format!("{path} in body should be greater than {min}")));
         } else if !checks.exclusive_minimum && number < min {
@@ -77,8 +77,8 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> O
         }
     }
     if let Some(max) = checks.maximum {
-        let (max, mistake) = limit("Maximum boundary", max, value, schema, path);
-        outcome.add_all(mistake);
+        let (max, problem) = limit("Maximum boundary", max, value, schema, path);
+        outcome.add_all(problem);
         if checks.exclusive_maximum && number >= max {
             outcome.add(broken(format!("{path} in body should be less than {max}")));
         } else if !checks.exclusive_maximum && number > max {
@@ -91,8 +91,8 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> O
 /// Returns the effective minimum, maximum or `multipleOf` factor, and an error if it is invalid for the schema's type. A valid
 /// limit is truncated to an integer if the validated value is an integer.
 fn limit(name: &str, limit: f64, value: &Value, schema: &Schema, path: &Path<'_>) -> (f64, Option<FieldError>) {
-    let mistake = out_of_range(name, whole(limit), schema, path);
-    (if mistake.is_none() && value.is_i64() { limit.trunc() } else { limit }, mistake)
+    let error = out_of_range(name, whole(limit), schema, path);
+    (if error.is_none() && value.is_i64() { limit.trunc() } else { limit }, error)
 }
 
 /// Whether a number is a multiple of `factor`, within floating-point tolerance.

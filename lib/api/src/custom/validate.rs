@@ -50,8 +50,8 @@ fn check_constraints(value: &Value, old: Option<&Value>, schema: &Schema, path: 
     let (mut outcome, checks) = (Outcome::default(), &schema.checks);
     let choice = || Outcome::of(check_enum(value, checks, path));
     let type_ = || {
-        let mistake = check_type(value, schema, path);
-        Outcome { match_count: u32::from(mistake.is_none()), ..Outcome::of(mistake) }
+        let error = check_type(value, schema, path);
+        Outcome { match_count: u32::from(error.is_none()), ..Outcome::of(error) }
     };
     if value.is_null() {
         outcome.merge(type_());

@@ -58,13 +58,13 @@ fn nested_crd_schemas_are_pruned_and_type_checked() {
     let schema = |object: &Value| object["spec"]["versions"][0]["schema"].clone();
     assert_eq!(schema(&decoded.object), schema(&inner(&kept, &json!({}))));
     let schema = "JSONSchemaProps.spec.versions.schema.openAPIV3Schema.properties.items";
-    for (wrong, told) in [
+    for (wrong, expected_text) in [
         (json!({"minLength": "x"}), format!("cannot unmarshal string into Go struct field {schema}.minLength of type int64")),
         (json!({"enum": 1}), format!("cannot unmarshal number into Go struct field {schema}.enum of type []v1.JSON")),
         (json!({"additionalProperties": "x"}), "boolean or JSON schema expected".to_owned()),
     ] {
         let refused = refusal("CustomResourceDefinition", &inner(&kept, &wrong).to_string());
-        assert!(refused.ends_with(&told), "{refused}");
+        assert!(refused.ends_with(&expected_text), "{refused}");
     }
 }
 

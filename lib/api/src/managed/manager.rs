@@ -46,7 +46,7 @@ pub fn validate_manager(name: &str, path: &str) -> Vec<FieldError> {
 /// Validates the manager and subresource names in an object's `managedFields`.
 pub(super) fn validate_names(object: &Value) -> Vec<FieldError> {
     let entries = meta::get(object, "managedFields").and_then(Value::as_array).into_iter().flatten();
-    let mistakes = entries.enumerate().flat_map(|(index, entry)| {
+    let problems = entries.enumerate().flat_map(|(index, entry)| {
         let path = |field: &str| format!("metadata.managedFields[{index}].{field}");
         let mut errors = validate_manager(entry["manager"].as_str().unwrap_or_default(), &path("manager"));
         if entry["subresource"].as_str().is_some_and(|name| name.len() > SUBRESOURCE_LENGTH_MAX) {
@@ -54,7 +54,7 @@ pub(super) fn validate_names(object: &Value) -> Vec<FieldError> {
         }
         errors
     });
-    mistakes.take(ERRORS_MAX).collect()
+    problems.take(ERRORS_MAX).collect()
 }
 
 /// Whether the character is a letter, mark, number, punctuation, symbol or the ASCII space.

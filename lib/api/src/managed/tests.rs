@@ -420,10 +420,10 @@ mod versions {
         spec["minReplicas"] = json!(2);
         let live = apply_in("v1", None, "one", &spec, false).unwrap();
         assert_eq!(live["spec"]["minReplicas"], 2);
-        let mut wish = v2(50);
-        wish["maxReplicas"] = json!(3);
-        wish["scaleTargetRef"] = json!({"kind": "Deployment", "name": "web"});
-        let next = apply_in("v2", Some(&live), "one", &wish, false).unwrap();
+        let mut desired = v2(50);
+        desired["maxReplicas"] = json!(3);
+        desired["scaleTargetRef"] = json!({"kind": "Deployment", "name": "web"});
+        let next = apply_in("v2", Some(&live), "one", &desired, false).unwrap();
         assert_eq!((next["spec"].get("minReplicas"), utilization(&next)), (None, &json!(50)));
         assert_eq!(next["metadata"]["managedFields"][0]["apiVersion"], "autoscaling/v2");
         assert_eq!(owners(&next).len(), 1);

@@ -84,9 +84,9 @@ pub fn quota_status(quota: &Value, total: &List, measured: impl Fn(&str) -> bool
     for (name, amount) in &mut used.0 {
         *amount = total.0.get(name).copied().unwrap_or_default();
     }
-    let (told_hard, told_used) = (self::hard(quota), self::used(quota));
+    let (reported_hard, reported_used) = (self::hard(quota), self::used(quota));
     let known = quota.at("/status/hard").is_some() && quota.at("/status/used").is_some();
-    let same = known && told_hard.same(&hard) && told_used.same(&used);
+    let same = known && reported_hard.same(&hard) && reported_used.same(&used);
     (!same).then(|| json!({ "hard": quota["spec"].get("hard").cloned().unwrap_or_else(|| json!({})), "used": used.to_value() }))
 }
 
@@ -197,10 +197,10 @@ mod tests {
     fn status_is_returned_only_when_out_of_date() {
         let mut total = List::default();
         total.add("pods", super::super::Amount::of(2));
-        let told = quota(json!({"pods": "5", "unknown.io/x": "1"}), json!({"pods": "1"}));
-        let status = quota_status(&told, &total, |name| name == "pods").unwrap();
+        let reported = quota(json!({"pods": "5", "unknown.io/x": "1"}), json!({"pods": "1"}));
+        let status = quota_status(&reported, &total, |name| name == "pods").unwrap();
         assert_eq!(status, json!({"hard": {"pods": "5", "unknown.io/x": "1"}, "used": {"pods": "2"}}));
-        let mut true_now = told;
+        let mut true_now = reported;
         true_now["status"] = status;
         assert_eq!(quota_status(&true_now, &total, |name| name == "pods"), None);
     }

@@ -116,8 +116,8 @@ mod tests {
         let scope = json!({"scopeName": "PriorityClass", "operator": "In", "values": ["high", "higher"]});
         let high = limited(json!({"resource": "pods", "matchScopes": [scope]}));
         let pod = |class: &str| json!({"spec": {"priorityClassName": class, "containers": [{"name": "c"}]}});
-        let told = "insufficient quota to match these scopes: [{PriorityClass In [high higher]}]";
-        assert_eq!(check(&high, &pod("high"), &Value::Null, &[]), Err(Uncovered::Scopes(told.to_owned())));
+        let expected = "insufficient quota to match these scopes: [{PriorityClass In [high higher]}]";
+        assert_eq!(check(&high, &pod("high"), &Value::Null, &[]), Err(Uncovered::Scopes(expected.to_owned())));
         assert_eq!(check(&high, &pod("low"), &Value::Null, &[]), Ok(()));
         let quota = json!({"spec": {"scopeSelector": {"matchExpressions": [scope]}}, "status": {"hard": {"pods": "1"}}});
         assert_eq!(check(&high, &pod("high"), &Value::Null, &[quota]), Ok(()));

@@ -228,9 +228,9 @@ fn add_claim(list: &mut List, claim: &Value) {
         }
     };
     add("persistentvolumeclaims", Amount::of(1));
-    let Some(asked) = claim.at("/spec/resources/requests/storage").map(Amount::parse) else { return };
+    let Some(requested) = claim.at("/spec/resources/requests/storage").map(Amount::parse) else { return };
     let allocated = claim.at("/status/allocatedResources/storage").map(Amount::parse).unwrap_or_default();
-    let most = if allocated.quantity > asked.quantity { allocated } else { asked };
+    let most = if allocated.quantity > requested.quantity { allocated } else { requested };
     // Round up to whole bytes.
     add("requests.storage", Amount { quantity: crate::quantity::Quantity::from_whole(most.quantity.whole()), ..most });
 }

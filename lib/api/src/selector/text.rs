@@ -154,8 +154,8 @@ fn several<'a>(tokens: &mut Tokens<'a>) -> Result<BTreeSet<&'a str>, String> {
     }
 }
 
-fn check(path: &str, text: &str, mistakes: &[String]) -> Result<(), String> {
-    if mistakes.is_empty() { Ok(()) } else { Err(format!("{path}: Invalid value: {text:?}: {}", mistakes.join("; "))) }
+fn check(path: &str, text: &str, errors: &[String]) -> Result<(), String> {
+    if errors.is_empty() { Ok(()) } else { Err(format!("{path}: Invalid value: {text:?}: {}", errors.join("; "))) }
 }
 
 fn bound(text: &str) -> Result<i64, String> {

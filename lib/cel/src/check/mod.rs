@@ -360,8 +360,8 @@ mod tests {
             ("'%s%s'.format(['a'])", 14, "index 1 out of range"),
             ("'%y'.format(['a'])", 12, "could not parse formatting clause: unrecognized formatting clause \"y\""),
         ] {
-            let told = compile(source).unwrap_err();
-            assert!(told.starts_with(&format!("ERROR: <input>:1:{at}: {message}\n")), "{source}: {told}");
+            let error_text = compile(source).unwrap_err();
+            assert!(error_text.starts_with(&format!("ERROR: <input>:1:{at}: {message}\n")), "{source}: {error_text}");
         }
     }
 

@@ -18,8 +18,8 @@ pub fn search(function: &str, target: Option<&Value>, arguments: &[Value], patte
     }
     let regex = match patterns.get(pattern) {
         Ok(regex) => regex,
-        Err(mistake) if function == "matches" => return Some(Err(EvalError::new(mistake))),
-        Err(mistake) => return Some(Err(EvalError::new(format!("Illegal regex: {mistake}")))),
+        Err(error) if function == "matches" => return Some(Err(EvalError::new(error))),
+        Err(error) => return Some(Err(EvalError::new(format!("Illegal regex: {error}")))),
     };
     Some(Ok(match function {
         "matches" => Value::Bool(regex.is_match(text)),

@@ -46,7 +46,7 @@ fn pieces(template: &str) -> impl Iterator<Item = Piece<'_>> {
 
 /// Returns the clauses of a format string, ending at the first parse error.
 pub fn clauses(template: &str) -> impl Iterator<Item = std::result::Result<Clause, String>> {
-    pieces(template).filter_map(|piece| if let Piece::Place(place) = piece { Some(place) } else { None })
+    pieces(template).filter_map(|part| if let Piece::Place(place) = part { Some(place) } else { None })
 }
 
 /// Parses the clause that follows a `%`, and also returns the remaining input.
@@ -107,8 +107,8 @@ pub fn refusal(clause: char, type_: &str) -> String {
 pub fn format(template: &str, values: &[Value]) -> Result {
     let (mut text, mut values) = (String::new(), values.iter().enumerate());
     let count = values.len();
-    for piece in pieces(template) {
-        let place = match piece {
+    for part in pieces(template) {
+        let place = match part {
             Piece::Text(plain) => {
                 text.push_str(plain);
                 continue;

@@ -15,13 +15,13 @@ use self::watch::{EventHistory, Watched};
 /// Checks the all-key and single-key watchers individually and against each other, then checks the historical reads against them.
 /// Returns the merged event history.
 pub fn check_watches(of_all: &[Watched], of_one_key: &[Watched], past: &Past) -> Result<EventHistory, String> {
-    let told = of_all.iter().map(watch::check).collect::<Result<Vec<_>, _>>()?;
-    let truth = watch::merge(&told);
-    for (watched, told) in of_all.iter().zip(&told) {
-        watch::check_against(watched, told, &truth, past.compacted)?;
+    let observed = of_all.iter().map(watch::check).collect::<Result<Vec<_>, _>>()?;
+    let truth = watch::merge(&observed);
+    for (watched, observed) in of_all.iter().zip(&observed) {
+        watch::check_against(watched, observed, &truth, past.compacted)?;
     }
     of_one_key.iter().try_for_each(|watched| watch::check_one_key(watched, &truth))?;
-    let states = watch::check_history(&truth, &told, past.compacted)?;
+    let states = watch::check_history(&truth, &observed, past.compacted)?;
     historical_reads::check(past, &states)?;
     Ok(truth)
 }

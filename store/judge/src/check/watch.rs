@@ -68,17 +68,17 @@ pub fn check(watched: &Watched) -> Result<Observed, String> {
     let wrong = |what: &str, at: i64| Err(format!("watch: {} {what} at revision {at}", watched.name));
     let mut result = Observed::default();
     let mut last = watched.from - 1;
-    let mut told = watched.from - 1;
+    let mut last_revision = watched.from - 1;
     for message in &watched.messages {
         if message.compacted {
-            if message.revision <= told {
-                return wrong("was denied history that was not compacted", told + 1);
+            if message.revision <= last_revision {
+                return wrong("was denied history that was not compacted", last_revision + 1);
             }
-            result.lost.push(told + 1..=message.revision);
+            result.lost.push(last_revision + 1..=message.revision);
             last = last.max(message.revision);
         }
         for event in &message.events {
-            if event.revision <= told {
+            if event.revision <= last_revision {
                 return wrong("received an event that an earlier bookmark or message covered", event.revision);
             }
             if event.revision < last {
@@ -94,16 +94,16 @@ pub fn check(watched: &Watched) -> Result<Observed, String> {
         if message.revision < last {
             return wrong("received a message whose revision is lower than that of its events", message.revision);
         }
-        told = told.max(message.revision);
+        last_revision = last_revision.max(message.revision);
     }
     Ok(result)
 }
 
 /// Merges the histories of all watchers. For each revision, keeps the version with the most previous values.
-pub fn merge(told: &[Observed]) -> EventHistory {
+pub fn merge(observed: &[Observed]) -> EventHistory {
     let known = |events: &[Event]| events.iter().filter(|event| event.previous.is_some()).count();
     let mut truth = EventHistory::new();
-    for (revision, events) in told.iter().flat_map(|told| &told.events) {
+    for (revision, events) in observed.iter().flat_map(|observed| &observed.events) {
         let merged: &mut Vec<Event> = truth.entry(*revision).or_default();
         if merged.is_empty() || known(merged) < known(events) {
             merged.clone_from(events);
@@ -123,11 +123,11 @@ fn agree(one: &[Event], truth: &[Event], compacted: i64) -> bool {
 
 /// Checks that a watcher received exactly the events in `truth`, up to its last revision. `compacted` is the highest revision in
 /// any compaction request.
-pub fn check_against(watched: &Watched, told: &Observed, truth: &EventHistory, compacted: i64) -> Result<(), String> {
+pub fn check_against(watched: &Watched, observed: &Observed, truth: &EventHistory, compacted: i64) -> Result<(), String> {
     let upto = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
     for (revision, events) in truth.range(watched.from..=upto.max(watched.from)).filter(|(revision, _)| **revision <= upto) {
-        match told.events.get(revision) {
-            None if told.has_lost(*revision) => {}
+        match observed.events.get(revision) {
+            None if observed.has_lost(*revision) => {}
             None => return Err(format!("watch: {} missed revision {revision}: {events:?}", watched.name)),
             Some(known) if !agree(known, events, compacted) => {
                 return Err(format!("watch: {} received {known:?}, expected {events:?}", watched.name));
@@ -135,7 +135,7 @@ pub fn check_against(watched: &Watched, told: &Observed, truth: &EventHistory, c
             Some(_) => {}
         }
     }
-    match told.events.keys().find(|revision| !truth.contains_key(revision)) {
+    match observed.events.keys().find(|revision| !truth.contains_key(revision)) {
         Some(revision) => Err(format!("watch: {} received revision {revision}, which no other watcher received", watched.name)),
         None => Ok(()),
     }
@@ -143,13 +143,14 @@ pub fn check_against(watched: &Watched, told: &Observed, truth: &EventHistory, c
 
 /// Checks that a watcher of [`ONE_KEY`] received exactly that key's events, up to its last revision.
 pub fn check_one_key(watched: &Watched, truth: &EventHistory) -> Result<(), String> {
-    let told = check(watched)?;
+    let observed = check(watched)?;
     let upto = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
-    for (revision, events) in truth.range(..=upto).filter(|(revision, _)| !told.has_lost(**revision)) {
+    for (revision, events) in truth.range(..=upto).filter(|(revision, _)| !observed.has_lost(**revision)) {
         let wanted: Vec<_> = events.iter().filter(|event| event.key == ONE_KEY).map(|event| (event.key, event.entry)).collect();
-        let heard: Vec<_> = told.events.get(revision).into_iter().flatten().map(|event| (event.key, event.entry)).collect();
-        if heard != wanted {
-            return Err(format!("watch: {} received {heard:?} at revision {revision}, expected {wanted:?}", watched.name));
+        let received: Vec<_> =
+            observed.events.get(revision).into_iter().flatten().map(|event| (event.key, event.entry)).collect();
+        if received != wanted {
+            return Err(format!("watch: {} received {received:?} at revision {revision}, expected {wanted:?}", watched.name));
         }
     }
     Ok(())
@@ -157,14 +158,15 @@ pub fn check_one_key(watched: &Watched, truth: &EventHistory) -> Result<(), Stri
 
 /// Replays the history and checks that each previous value is correct and no revision is missing, unless every watcher lost it to
 /// compaction. Returns the state at each revision.
-pub fn check_history(truth: &EventHistory, told: &[Observed], compacted: i64) -> Result<States, String> {
+pub fn check_history(truth: &EventHistory, observed: &[Observed], compacted: i64) -> Result<States, String> {
     let mut entries: BTreeMap<Key, Entry> = BTreeMap::new();
     let mut states = States::from([(1, Some(entries.clone()))]);
     // After a gap, only the state of these keys is known.
     let mut known: Option<BTreeSet<Key>> = None;
     let mut expected = 2;
     for (revision, events) in truth {
-        if let Some(missing) = (expected..*revision).find(|missing| !told.iter().all(|told| told.has_lost(*missing))) {
+        if let Some(missing) = (expected..*revision).find(|missing| !observed.iter().all(|observed| observed.has_lost(*missing)))
+        {
             return Err(format!("watch: revision {missing} is missing from history"));
         }
         if *revision > expected {

@@ -174,16 +174,16 @@ mod tests {
 
     /// Sends `count` heartbeats, one per interval. Returns the index in each response, or `None` on timeout.
     async fn heard(peer: &Peer, count: u64) -> Vec<Option<u64>> {
-        let (mut heartbeats, counters, mut heard) = (Heartbeats::default(), Peers::default().of(1), vec![]);
+        let (mut heartbeats, counters, mut received) = (Heartbeats::default(), Peers::default().of(1), vec![]);
         for index in 0..count {
             let previous = Some(pb::LogId { index, ..Default::default() });
             let request = pb::AppendRequest { previous, ..Default::default() };
             let next = Instant::now() + INTERVAL;
             let answer = timeout(INTERVAL, heartbeats.send_by(|| peer.call(), request, &counters.round_trip)).await;
-            heard.push(answer.ok().map(|answer| answer.unwrap().log_id.unwrap().index));
+            received.push(answer.ok().map(|answer| answer.unwrap().log_id.unwrap().index));
             sleep_until(next).await;
         }
-        heard
+        received
     }
 
     #[tokio::test(start_paused = true)]

@@ -185,15 +185,15 @@ mod tests {
         for bytes in [0, 5, 3 * READ_BYTES] {
             codec.encode(request(bytes), &mut sent).unwrap();
         }
-        for piece in [1, 2, 4096, sent.len()] {
+        for chunk in [1, 2, 4096, sent.len()] {
             let (mut arrived, mut found) = (BytesMut::new(), Vec::new());
-            for piece in sent.chunks(piece) {
-                arrived.extend_from_slice(piece);
+            for chunk in sent.chunks(chunk) {
+                arrived.extend_from_slice(chunk);
                 while let Some(message) = codec.decode(&mut arrived).unwrap() {
                     found.push(message.batch.len());
                 }
             }
-            assert_eq!(found, [0, 5, 3 * READ_BYTES], "in chunks of {piece} bytes");
+            assert_eq!(found, [0, 5, 3 * READ_BYTES], "in chunks of {chunk} bytes");
         }
     }
 

@@ -103,8 +103,8 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
     let (read, write) = tokio::io::split(connection);
     let messages = FramedRead::new(read, Messages::<pb::AppendRequest>::new(caller.clone()));
     let answers = FramedWrite::new(write, Messages::<pb::AppendRequest>::new(caller));
-    let said = Arc::new(Mutex::new(VecDeque::new()));
-    let (saying, network) = (said.clone(), core.network.clone());
+    let flags = Arc::new(Mutex::new(VecDeque::new()));
+    let (saying, network) = (flags.clone(), core.network.clone());
     let read = move |message: Result<pb::AppendRequest, IoError>| {
         let message = message.ok().filter(|message| !network.is_foreign(message.cluster))?;
         saying.lock().push_back(AppendFlags { is_unanswered: message.unanswered, is_cut_off: message.cut_off });
@@ -113,24 +113,24 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
     // Close the connection if a message is malformed or belongs to another cluster; the leader redials.
     let requests = messages.map(read).take_while(|message| future::ready(message.is_some())).filter_map(future::ready);
     let requests: Requests = Box::pin(requests);
-    let told = if fault::makes(InjectedBug::EarlyAcknowledgement) {
+    let acknowledged = if fault::makes(InjectedBug::EarlyAcknowledgement) {
         acknowledge_at_once(raft, requests)
     } else {
-        in_order(core, &raft, requests, said)
+        in_order(core, &raft, requests, flags)
     };
-    told.map(Ok).forward(answers).await
+    acknowledged.map(Ok).forward(answers).await
 }
 
 /// Yields responses in request order, until an append is rejected or the peer disconnects.
-fn in_order(core: Arc<Core>, raft: &Raft, requests: Requests, said: Arc<Mutex<VecDeque<AppendFlags>>>) -> Answers {
+fn in_order(core: Arc<Core>, raft: &Raft, requests: Requests, flags: Arc<Mutex<VecDeque<AppendFlags>>>) -> Answers {
     let answers = raft.stream_append(requests).filter_map(move |answer| {
         fail_points::reach(FailPoint::BeforeFollowerSend);
-        let said = said.lock().pop_front().unwrap_or_default();
-        if !said.is_cut_off && matches!(answer, Ok(Ok(_) | Err(StreamAppendError::Conflict(_)))) {
+        let flags = flags.lock().pop_front().unwrap_or_default();
+        if !flags.is_cut_off && matches!(answer, Ok(Ok(_) | Err(StreamAppendError::Conflict(_)))) {
             core.heard.note();
         }
         future::ready(match answer {
-            Ok(Ok(_)) if said.is_unanswered => None,
+            Ok(Ok(_)) if flags.is_unanswered => None,
             Ok(Ok(log_id)) => {
                 Some(pb::AppendResponse { result: Success as i32, log_id: log_id.as_ref().map(wire::log_id), vote: None })
             }
@@ -159,12 +159,12 @@ fn acknowledge_at_once(raft: Raft, requests: Requests) -> Answers {
 
 /// Serves unary requests sequentially. On the leader, also records that `caller` can reach the leader.
 pub(super) async fn questions(core: &Core, mut line: Line<pb::Question>, caller: Option<u64>) -> Result<(), IoError> {
-    while let Some(question) = line.next().await.transpose()? {
+    while let Some(request) = line.next().await.transpose()? {
         if let Some(caller) = caller.filter(|caller| core.leads() && core.network.counters(*caller).is_some()) {
             core.callers.note(caller, Instant::now());
         }
-        let answer = match question.question {
-            Some(question) => reply(core, question).await.unwrap_or_else(|error| Answer::Refusal(error.to_string())),
+        let answer = match request.question {
+            Some(request) => reply(core, request).await.unwrap_or_else(|error| Answer::Refusal(error.to_string())),
             None => return Err(ErrorKind::InvalidData.into()),
         };
         line.send(pb::Answer { answer: Some(answer) }).await?;
@@ -172,8 +172,8 @@ pub(super) async fn questions(core: &Core, mut line: Line<pb::Question>, caller:
     Ok(())
 }
 
-async fn reply(core: &Core, question: Question) -> Result<Answer, Error> {
-    match question {
+async fn reply(core: &Core, query: Question) -> Result<Answer, Error> {
+    match query {
         Question::Propose(request) => {
             let leader = LeaderId { term: request.term, node_id: request.leader };
             let accepted = core.propose_here(leader, request.batch).await?;

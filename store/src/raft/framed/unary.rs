@@ -71,8 +71,8 @@ pub async fn ask(network: &Network, idle: &Idle, member: u64, url: &str, questio
 }
 
 /// Sends a request on an open connection. After a `Lost` error, the connection must not be reused.
-pub(super) async fn on(line: &mut Line<pb::Answer>, question: Question) -> Result<Answer, Unanswered> {
-    line.send(pb::Question { question: Some(question) }).await.map_err(Unanswered::Lost)?;
+pub(super) async fn on(line: &mut Line<pb::Answer>, request: Question) -> Result<Answer, Unanswered> {
+    line.send(pb::Question { question: Some(request) }).await.map_err(Unanswered::Lost)?;
     let answer = match line.next().await {
         Some(answer) => answer.map_err(Unanswered::Lost)?.answer,
         None => return Err(Unanswered::Lost(ErrorKind::UnexpectedEof.into())),

@@ -48,10 +48,10 @@ impl Blank {
         let zeros = vec![0; PIECE_BYTES.min(self.capacity)];
         let mut left = self.capacity;
         while left > 0 && !is_over.load(Ordering::Relaxed) {
-            let piece = zeros.len().min(left);
-            self.file.write_all(&zeros[..piece])?;
+            let chunk = zeros.len().min(left);
+            self.file.write_all(&zeros[..chunk])?;
             self.file.sync_data()?;
-            left -= piece;
+            left -= chunk;
         }
         Ok(self)
     }
@@ -73,7 +73,7 @@ impl Making {
 
 /// Prepares the next segment on a background thread.
 pub struct Spare {
-    folder: PathBuf,
+    directory: PathBuf,
     making: Option<Making>,
 }
 
@@ -81,22 +81,22 @@ impl Spare {
     /// Creates an idle preallocator for the log directory `folder`.
     #[must_use]
     pub fn new(folder: &Path) -> Self {
-        Self { folder: folder.to_owned(), making: None }
+        Self { directory: folder.to_owned(), making: None }
     }
 
     /// Starts preparing the next segment, unless preparation has already started.
     pub fn prepare(&mut self) {
         if self.making.is_none() {
-            let folder = self.folder.clone();
-            self.begin(move |is_over| Blank::reserve(&folder, LOG_SEGMENT_BYTES)?.fill(is_over));
+            let directory = self.directory.clone();
+            self.begin(move |is_over| Blank::reserve(&directory, LOG_SEGMENT_BYTES)?.fill(is_over));
         }
     }
 
     /// Runs `make` on a new thread. If spawning fails, the next segment is created on demand.
     fn begin(&mut self, make: impl FnOnce(&AtomicBool) -> Result<Blank, IoError> + Send + 'static) {
         let is_over = Arc::<AtomicBool>::default();
-        let told = is_over.clone();
-        let thread = std::thread::Builder::new().name("kontiki-segment".to_owned()).spawn(move || make(&told));
+        let shared = is_over.clone();
+        let thread = std::thread::Builder::new().name("kontiki-segment".to_owned()).spawn(move || make(&shared));
         self.making = thread.ok().map(|thread| Making { is_over, thread });
     }
 
@@ -105,7 +105,7 @@ impl Spare {
     pub fn take(&mut self, bytes: usize) -> Result<Blank, IoError> {
         match self.making.take().and_then(Making::stop) {
             Some(blank) if blank.capacity >= bytes => Ok(blank),
-            _ => Blank::reserve(&self.folder, bytes.max(LOG_SEGMENT_BYTES)),
+            _ => Blank::reserve(&self.directory, bytes.max(LOG_SEGMENT_BYTES)),
         }
     }
 }
@@ -134,8 +134,8 @@ mod tests {
 
     #[test]
     fn next_segment_is_zero_filled_before_use() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut spare = Spare::new(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let mut spare = Spare::new(directory.path());
         spare.prepare();
         let deadline = Instant::now() + Duration::from_secs(60);
         while !spare.making.as_ref().unwrap().thread.is_finished() && Instant::now() < deadline {
@@ -151,9 +151,9 @@ mod tests {
 
     #[test]
     fn segment_needed_early_is_used_without_waiting_for_fill() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut spare = Spare::new(folder.path());
-        let (path, capacity) = (folder.path().to_owned(), LOG_SEGMENT_BYTES + 1);
+        let directory = tempfile::tempdir().unwrap();
+        let mut spare = Spare::new(directory.path());
+        let (path, capacity) = (directory.path().to_owned(), LOG_SEGMENT_BYTES + 1);
         spare.begin(move |is_over| {
             let deadline = Instant::now() + Duration::from_secs(60);
             while !is_over.load(Ordering::Relaxed) {

@@ -53,8 +53,8 @@ impl Device for Disk {
 }
 
 /// A log on a stalled disk. Entries 0 to 4 are on disk but not cached.
-async fn stalled(folder: &Path) -> (LogStore, Arc<Disk>) {
-    let files = Files::open(folder, Arc::default()).unwrap();
+async fn stalled(directory: &Path) -> (LogStore, Arc<Disk>) {
+    let files = Files::open(directory, Arc::default()).unwrap();
     files.write((0..5).map(|index| Record::Entry(index, codec::entry(&entry(index)))).collect()).await.unwrap();
     let health = watch::Sender::new(Health::Stalled);
     let disk = Arc::new(Disk { files, health, writes: Mutex::default(), meanwhile: Mutex::default() });
@@ -79,35 +79,35 @@ async fn indexes(log: &mut LogStore) -> Vec<u64> {
 }
 
 /// The first index and the entries that the log would have after a power failure at this point.
-async fn after_a_crash(folder: &Path) -> (u64, Vec<u64>) {
+async fn after_a_crash(directory: &Path) -> (u64, Vec<u64>) {
     let copied = tempfile::tempdir().unwrap();
-    copy(folder, copied.path());
+    copy(directory, copied.path());
     let mut log = open(copied.path()).unwrap();
     (log.begin(), indexes(&mut log).await)
 }
 
 #[tokio::test(start_paused = true)]
 async fn purge_does_not_block_and_is_durable_before_later_appends() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut log, disk) = stalled(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let (mut log, disk) = stalled(directory.path()).await;
     append(&log, 5..7).await;
     log.purge(entry(20).log_id).now_or_never().unwrap().unwrap();
     append(&log, 21..22).await;
     let last = append(&log, 22..23).await;
     assert_eq!(indexes(&mut log).await, [21, 22]);
     assert_eq!(log.limited_get_log_entries(3, 23).await.unwrap(), vec![]);
-    assert_eq!(after_a_crash(folder.path()).await, (0, vec![0, 1, 2, 3, 4]));
+    assert_eq!(after_a_crash(directory.path()).await, (0, vec![0, 1, 2, 3, 4]));
     assert!(!last.is_finished());
     disk.health.send_replace(Health::Working);
     last.await.unwrap().unwrap();
-    assert_eq!(after_a_crash(folder.path()).await, (21, vec![21, 22]));
+    assert_eq!(after_a_crash(directory.path()).await, (21, vec![21, 22]));
     assert_eq!(*disk.writes.lock(), [2, 3], "all queued commands share one write");
 }
 
 #[tokio::test(start_paused = true)]
 async fn purge_during_disk_read_causes_no_gap_or_lost_tail() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut log, disk) = stalled(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let (mut log, disk) = stalled(directory.path()).await;
     append(&log, 5..9).await;
     let mut other = log.clone();
     *disk.meanwhile.lock() = Some(Box::new(move || other.purge(entry(6).log_id).now_or_never().unwrap().unwrap()));
@@ -116,8 +116,8 @@ async fn purge_during_disk_read_causes_no_gap_or_lost_tail() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_purge_fails_queued_appends() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut log, disk) = stalled(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let (mut log, disk) = stalled(directory.path()).await;
     log.purge(entry(2).log_id).now_or_never().unwrap().unwrap();
     settle().await;
     let behind = append(&log, 5..6).await;

@@ -19,16 +19,16 @@ struct Builder;
 
 impl StoreBuilder<Config, LogStore, Machine, tempfile::TempDir> for Builder {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError<Config>> {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let budget = Arc::new(Budget::new(8 << 20));
         let metrics = Arc::new(Metrics::default());
-        let log_folder = folder.path().join("log");
-        std::fs::create_dir(&log_folder).unwrap();
-        let log = LogStore::open(&log_folder, metrics.clone()).unwrap();
+        let log_directory = directory.path().join("log");
+        std::fs::create_dir(&log_directory).unwrap();
+        let log = LogStore::open(&log_directory, metrics.clone()).unwrap();
         let identity = Identity { cluster_id: 1, member_id: 1 };
-        let state = Arc::new(State::open(&folder.path().join("state"), identity, budget, Default::default()).unwrap());
+        let state = Arc::new(State::open(&directory.path().join("state"), identity, budget, Default::default()).unwrap());
         let (waiters, _queue) = Waiters::new(1);
-        Ok((folder, log, Machine::new(state, Arc::new(waiters), metrics, Default::default())))
+        Ok((directory, log, Machine::new(state, Arc::new(waiters), metrics, Default::default())))
     }
 }
 
@@ -49,13 +49,13 @@ pub(super) fn open(path: &Path) -> Result<LogStore, OpenError> {
 /// Writes and syncs ten entries one by one, then copies the files to `path`, simulating a power failure. Returns the copied
 /// segment.
 async fn ten_entries(path: &Path) -> PathBuf {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = open(directory.path()).unwrap();
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
     for index in 0..10 {
         log.blocking_append([entry(index)]).await.unwrap();
     }
-    copy(folder.path(), path);
+    copy(directory.path(), path);
     path.join("00000000000000000001.log")
 }
 
@@ -69,11 +69,11 @@ pub(super) fn copy(from: &Path, to: &Path) {
 /// Raft runs on one thread, and a lagging follower causes a continuous series of reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn reading_uncached_entries_yields_to_other_tasks() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = open(directory.path()).unwrap();
     log.blocking_append((0..10).map(entry)).await.unwrap();
     drop(log);
-    let mut log = reopen(folder.path());
+    let mut log = reopen(directory.path());
     let replication = tokio::spawn(async move {
         let other = tokio::spawn(async {});
         for _ in 0..1000 {
@@ -86,8 +86,8 @@ async fn reading_uncached_entries_yields_to_other_tasks() {
 
 #[tokio::test]
 async fn append_size_is_limited() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = open(directory.path()).unwrap();
     let bytes = APPEND_BYTES_MAX / 4;
     let large = |index| Entry { payload: openraft::EntryPayload::Normal(Batch(vec![b'x'; bytes].into())), ..entry(index) };
     log.blocking_append((0..10).map(large)).await.unwrap();
@@ -104,9 +104,9 @@ async fn append_size_is_limited() {
 
 #[tokio::test]
 async fn entries_and_vote_survive_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    ten_entries(folder.path()).await;
-    let mut log = open(folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    ten_entries(directory.path()).await;
+    let mut log = open(directory.path()).unwrap();
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(entry(9).log_id));
     assert_eq!(log.try_get_log_entries(3..5).await.unwrap(), vec![entry(3), entry(4)]);
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new_committed(1, 1)));
@@ -114,9 +114,9 @@ async fn entries_and_vote_survive_restart() {
 
 #[tokio::test]
 async fn replication_read_from_purged_index_returns_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    ten_entries(folder.path()).await;
-    let mut log = open(folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    ten_entries(directory.path()).await;
+    let mut log = open(directory.path()).unwrap();
     log.purge(entry(4).log_id).await.unwrap();
     assert_eq!(log.limited_get_log_entries(3, 8).await.unwrap(), vec![]);
     assert_eq!(log.limited_get_log_entries(5, 7).await.unwrap(), vec![entry(5), entry(6)]);
@@ -149,18 +149,18 @@ fn end(bytes: &[u8]) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn torn_last_write_is_truncated() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = ten_entries(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let file = ten_entries(directory.path()).await;
     let mut bytes = std::fs::read(&file).unwrap();
     let end = end(&bytes);
     bytes[end - 20..].fill(0);
     std::fs::write(&file, bytes).unwrap();
-    let mut log = open(folder.path()).unwrap();
+    let mut log = open(directory.path()).unwrap();
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(entry(8).log_id));
     // Remnants of the torn write must not corrupt the next write.
     log.blocking_append([entry(9)]).await.unwrap();
     drop(log);
-    let mut log = reopen(folder.path());
+    let mut log = reopen(directory.path());
     assert_eq!(log.try_get_log_entries(8..20).await.unwrap(), vec![entry(8), entry(9)]);
 }
 
@@ -179,34 +179,34 @@ fn reopen(path: &Path) -> LogStore {
 
 #[tokio::test]
 async fn log_cannot_be_opened_twice() {
-    let folder = tempfile::tempdir().unwrap();
-    let _log = open(folder.path()).unwrap();
-    assert!(matches!(open(folder.path()), Err(OpenError::InUse(_))));
+    let directory = tempfile::tempdir().unwrap();
+    let _log = open(directory.path()).unwrap();
+    assert!(matches!(open(directory.path()), Err(OpenError::InUse(_))));
 }
 
-fn refused(folder: &Path, expected: &str) {
-    let Err(error) = open(folder) else { panic!("the damage went unnoticed") };
+fn refused(directory: &Path, expected: &str) {
+    let Err(error) = open(directory) else { panic!("the damage went unnoticed") };
     assert!(error.to_string().contains("the log is damaged") && error.to_string().contains(expected), "{error}");
 }
 
 #[tokio::test]
 async fn open_fails_if_a_segment_is_corrupt() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = ten_entries(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let file = ten_entries(directory.path()).await;
     let bytes = std::fs::read(&file).unwrap();
     for (at, expected) in [(end(&bytes) / 2, "more was written after it"), (end(&bytes) - 30, "does not match")] {
         let mut bytes = bytes.clone();
         bytes[at] ^= 1;
         std::fs::write(&file, bytes).unwrap();
-        refused(folder.path(), expected);
+        refused(directory.path(), expected);
     }
 }
 
 #[tokio::test]
 async fn legacy_log_format_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("CURRENT"), "MANIFEST-000005").unwrap();
-    assert!(matches!(open(folder.path()), Err(OpenError::Older(_))));
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("CURRENT"), "MANIFEST-000005").unwrap();
+    assert!(matches!(open(directory.path()), Err(OpenError::Older(_))));
 }
 
 fn large(index: u64) -> Entry {
@@ -233,23 +233,23 @@ async fn many_segments(path: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn purge_deletes_segments_but_keeps_vote_and_later_entries() {
-    let folder = tempfile::tempdir().unwrap();
-    many_segments(folder.path()).await;
-    let mut log = reopen(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    many_segments(directory.path()).await;
+    let mut log = reopen(directory.path());
     assert_eq!(
         log.read_committed().await.unwrap(),
         Some(large(9).log_id),
         "the committed position is saved at shutdown at the latest"
     );
-    let before = segments(folder.path()).len();
+    let before = segments(directory.path()).len();
     assert_eq!(before, 5);
     log.purge(large(6).log_id).await.unwrap();
     // A no-op truncation, used to wait for the preceding writes.
     log.truncate_after(Some(large(9).log_id)).await.unwrap();
-    assert_eq!(segments(folder.path()).len(), 2);
+    assert_eq!(segments(directory.path()).len(), 2);
     assert_eq!(log.try_get_log_entries(0..20).await.unwrap(), (7..10).map(large).collect::<Vec<_>>());
     drop(log);
-    let mut log = reopen(folder.path());
+    let mut log = reopen(directory.path());
     let state = log.get_log_state().await.unwrap();
     assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(large(6).log_id), Some(large(9).log_id)));
     assert_eq!(
@@ -260,22 +260,22 @@ async fn purge_deletes_segments_but_keeps_vote_and_later_entries() {
     log.truncate_after(Some(large(7).log_id)).await.unwrap();
     log.blocking_append([entry(8)]).await.unwrap();
     drop(log);
-    assert_eq!(reopen(folder.path()).try_get_log_entries(7..20).await.unwrap(), vec![large(7), entry(8)]);
+    assert_eq!(reopen(directory.path()).try_get_log_entries(7..20).await.unwrap(), vec![large(7), entry(8)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_fails_if_a_segment_is_truncated_or_missing() {
-    let folder = tempfile::tempdir().unwrap();
-    many_segments(folder.path()).await;
-    drop(reopen(folder.path()));
-    let [_, second, third, ..] = &segments(folder.path())[..] else { panic!("few segments") };
+    let directory = tempfile::tempdir().unwrap();
+    many_segments(directory.path()).await;
+    drop(reopen(directory.path()));
+    let [_, second, third, ..] = &segments(directory.path())[..] else { panic!("few segments") };
     let whole = std::fs::read(second).unwrap();
     let mut cut = whole.clone();
     cut[4 << 20..].fill(0);
     std::fs::write(second, &cut).unwrap();
     let refuse = |expected: &str| {
         let copied = tempfile::tempdir().unwrap();
-        copy(folder.path(), copied.path());
+        copy(directory.path(), copied.path());
         refused(copied.path(), expected);
     };
     refuse("more was written after it");

@@ -43,8 +43,8 @@ fn expired_lease_cannot_be_renewed() {
     ] {
         let mut deadlines = Deadlines::default();
         deadlines.end(FIRST, lease, true, begin);
-        let told = deadlines.end(leader, lease, renew, begin + seconds(after));
-        assert_eq!(told.map(|end| seconds_until(end, begin)), end, "{leader} after {after} s, renewed: {renew}");
+        let result = deadlines.end(leader, lease, renew, begin + seconds(after));
+        assert_eq!(result.map(|end| seconds_until(end, begin)), end, "{leader} after {after} s, renewed: {renew}");
     }
 }
 

@@ -16,15 +16,15 @@ const NEVER: Duration = Duration::from_secs(120);
 /// Whether another task on a single-worker runtime runs while `work` is blocked on the lock guard `held`.
 fn lets_others_run<T>(held: T, work: impl FnOnce() + Send + 'static) -> bool {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
-    let (tell, told) = mpsc::channel();
+    let (tell, receiver) = mpsc::channel();
     let begun = tell.clone();
     let working = runtime.spawn(async move {
         begun.send(()).unwrap();
         work();
     });
-    told.recv().unwrap();
+    receiver.recv().unwrap();
     runtime.spawn(async move { tell.send(()) });
-    let has_run = told.recv_timeout(NEVER).is_ok();
+    let has_run = receiver.recv_timeout(NEVER).is_ok();
     drop(held);
     runtime.block_on(working).unwrap();
     has_run
@@ -34,19 +34,19 @@ fn lets_others_run<T>(held: T, work: impl FnOnce() + Send + 'static) -> bool {
 fn waiting_for_apply_lock_does_not_block_other_tasks() {
     let real = Real::new();
     let state = real.state.as_ref().unwrap();
-    let asked = Arc::clone(state);
-    assert!(lets_others_run(state.memory.write(), move || assert_eq!(asked.lease_terms(1), None)));
+    let shared = Arc::clone(state);
+    assert!(lets_others_run(state.memory.write(), move || assert_eq!(shared.lease_terms(1), None)));
 }
 
 #[test]
 fn is_removed_does_not_block_during_apply() {
     let real = Real::new();
     let state = real.state.as_ref().unwrap();
-    let asked = Arc::clone(state);
-    let (tell, told) = mpsc::channel();
+    let shared = Arc::clone(state);
+    let (tell, receiver) = mpsc::channel();
     let applying = state.memory.write();
-    let asking = std::thread::spawn(move || tell.send(asked.is_removed(2)));
-    assert_eq!(told.recv_timeout(NEVER), Ok(false));
+    let asking = std::thread::spawn(move || tell.send(shared.is_removed(2)));
+    assert_eq!(receiver.recv_timeout(NEVER), Ok(false));
     drop(applying);
     asking.join().unwrap().unwrap();
 }

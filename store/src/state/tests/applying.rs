@@ -18,9 +18,9 @@ fn txn_can_combine_delete_all_with_puts() {
     let state = real.state.clone().unwrap();
     let all = KeyRange::new(&"\0".into(), &"\0".into());
     let events = crate::state::history::read(&state.database(), &all, 3, 4).unwrap().events;
-    let told = events.iter().map(|event| event.kv.as_ref().unwrap()).map(|kv| (kv.mod_revision, &*kv.key, kv.version));
+    let received = events.iter().map(|event| event.kv.as_ref().unwrap()).map(|kv| (kv.mod_revision, &*kv.key, kv.version));
     let expected: [(i64, &[u8], i64); 6] = [(3, b"a", 0), (3, b"b", 1), (3, b"c", 1), (4, b"d", 0), (4, b"b", 0), (4, b"c", 0)];
-    assert_eq!(told.collect::<Vec<_>>(), expected);
+    assert_eq!(received.collect::<Vec<_>>(), expected);
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let recent = runtime.block_on(state.events(&all, 3, 4, false)).unwrap().events;
     assert_eq!(

@@ -23,15 +23,15 @@ fn live_watch_loses_no_events_to_compaction() {
     }
     assert_eq!((state.current_revision(), state.compacted()), (newest, newest));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let heard = runtime.block_on(follower.read()).unwrap();
-    assert!(!heard.canceled, "{}", heard.cancel_reason);
-    assert_eq!(heard.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [2, 3, newest]);
+    let batch = runtime.block_on(follower.read()).unwrap();
+    assert!(!batch.canceled, "{}", batch.cancel_reason);
+    assert_eq!(batch.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [2, 3, newest]);
     let late = runtime.block_on(watch(2).read()).unwrap();
     assert_eq!((late.canceled, late.compact_revision), (true, newest), "a new watch from a compacted revision is cancelled");
     let oldest = runtime.block_on(watch(newest).read()).unwrap();
     let previous = |events: &[Event]| events.last().unwrap().prev_kv.as_ref().map(|kv| kv.mod_revision);
     assert_eq!(
-        (previous(&heard.events), previous(&oldest.events)),
+        (previous(&batch.events), previous(&oldest.events)),
         (Some(newest - 1), None),
         "only the live watch receives the compacted previous value"
     );
@@ -48,6 +48,6 @@ fn standalone_watch_is_woken_only_by_its_own_keys() {
         watch.ready().now_or_never().is_some()
     };
     assert_eq!(["other", "other", "own"].map(&mut is_ready_after), [false, false, true]);
-    let heard = watch.read().now_or_never().flatten().unwrap();
-    assert_eq!(heard.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [4]);
+    let batch = watch.read().now_or_never().flatten().unwrap();
+    assert_eq!(batch.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [4]);
 }

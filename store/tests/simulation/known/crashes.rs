@@ -26,11 +26,14 @@ pub fn single_member_keeps_acknowledged_writes_after_power_loss(root: &Path) -> 
         let write = cluster.begin_put(lone, "key")?;
         cluster.pass(moment);
         let is_answered = write.take().transpose()?.is_some();
-        let told = cluster.at(lone)?.revision().max(before + i64::from(is_answered));
+        let acknowledged = cluster.at(lone)?.revision().max(before + i64::from(is_answered));
         cluster.stop(lone)?;
         cluster.restart(lone, |_| {})?;
         let (after, _) = cluster.contents(lone)?;
-        ensure!(after >= told, "revision {told} was visible {moment} ms after a write, but only revision {after} survived");
+        ensure!(
+            after >= acknowledged,
+            "revision {acknowledged} was visible {moment} ms after a write, but only revision {after} survived"
+        );
         lost += u32::from(after == before);
         answered += u32::from(is_answered);
     }
@@ -69,9 +72,9 @@ pub fn crash_during_defragmentation_applies_entries_exactly_once(root: &Path) ->
 }
 
 fn manifest_path(data_dir: &Path) -> Result<PathBuf> {
-    let named = |folder: PathBuf| -> Result<PathBuf> {
-        let name = std::fs::read_to_string(folder.join("CURRENT")).context("nothing is named")?;
-        Ok(folder.join(name.trim()))
+    let named = |directory: PathBuf| -> Result<PathBuf> {
+        let name = std::fs::read_to_string(directory.join("CURRENT")).context("nothing is named")?;
+        Ok(directory.join(name.trim()))
     };
     named(named(data_dir.join("state"))?)
 }

@@ -59,10 +59,10 @@ pub fn conflicting_snapshot_stops_the_member_and_is_not_installed(root: &Path) -
     ensure!(answer.is_err(), "the conflicting snapshot was accepted");
     let handle = cluster.at(follower)?;
     cluster.wait("end of the follower", |_| handle.failed().now_or_never())?;
-    let said = std::mem::take(&mut *PANICS.lock());
+    let panics = std::mem::take(&mut *PANICS.lock());
     ensure!(
-        matches!(&said[..], [why] if why.contains("contradicts locally committed")),
-        "the follower stopped for another reason: {said:?}"
+        matches!(&panics[..], [why] if why.contains("contradicts locally committed")),
+        "the follower stopped for another reason: {panics:?}"
     );
     ensure!(handle.revision() == revision, "the follower's state was replaced");
     drop(handle);

@@ -58,22 +58,22 @@ impl Cluster {
     pub fn begin<T: Send + 'static, Answer: Future<Output = T> + Send + 'static>(
         &self,
         number: usize,
-        question: impl FnOnce(Handle) -> Answer,
+        request: impl FnOnce(Handle) -> Answer,
     ) -> Result<PendingResponse<T>> {
-        let told = Arc::new(Mutex::new(None));
-        let slot = told.clone();
-        self.members[number].spawn(question(self.at(number)?).map(move |answer| *slot.lock() = Some(answer)));
-        Ok(PendingResponse(told))
+        let result = Arc::new(Mutex::new(None));
+        let slot = result.clone();
+        self.members[number].spawn(request(self.at(number)?).map(move |answer| *slot.lock() = Some(answer)));
+        Ok(PendingResponse(result))
     }
 
     /// Runs a request on a member and advances the simulation until it completes.
     pub fn call<T: Send + 'static, Answer: Future<Output = T> + Send + 'static>(
         &mut self,
         number: usize,
-        question: impl FnOnce(Handle) -> Answer,
+        query: impl FnOnce(Handle) -> Answer,
     ) -> Result<T> {
-        let asked = self.begin(number, question)?;
-        self.wait("answer", |_| asked.take())
+        let request = self.begin(number, query)?;
+        self.wait("answer", |_| request.take())
     }
 
     /// Starts a put without waiting for it.

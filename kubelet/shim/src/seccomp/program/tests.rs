@@ -15,14 +15,14 @@ fn told(architecture: u32, number: u32, arguments: [u64; 6]) -> Vec<u32> {
     words
 }
 
-fn run(program: &[sock_filter], told: &[u32]) -> u32 {
+fn run(program: &[sock_filter], data: &[u32]) -> u32 {
     let (mut at, mut register) = (0, 0);
     loop {
         let now = program[at];
         at += 1;
         let jump = |is: bool| usize::from(if is { now.jt } else { now.jf });
         match now.code {
-            LOAD => register = told[now.k as usize / 4],
+            LOAD => register = data[now.k as usize / 4],
             AND => register &= now.k,
             RETURN => return now.k,
             JUMP => at += now.k as usize,

@@ -225,9 +225,9 @@ mod tests {
         for _ in 0..64 {
             far.write_all(&[0; 256]).await.unwrap();
         }
-        let mut heard = Vec::new();
-        far.read_to_end(&mut heard).await.unwrap();
-        assert!(String::from_utf8_lossy(&heard).contains("last words"));
+        let mut received = Vec::new();
+        far.read_to_end(&mut received).await.unwrap();
+        assert!(String::from_utf8_lossy(&received).contains("last words"));
     }
 
     #[tokio::test]

@@ -114,12 +114,12 @@ impl Writer {
             // zlib header: deflate, 32 KiB window, no dictionary, fastest level, and the check bits.
             block.put_u16(0x7801);
         }
-        for piece in plain.chunks(STORED_MAX) {
-            let length = u16::try_from(piece.len()).unwrap_or(0);
+        for chunk in plain.chunks(STORED_MAX) {
+            let length = u16::try_from(chunk.len()).unwrap_or(0);
             block.put_u8(0);
             block.put_u16_le(length);
             block.put_u16_le(!length);
-            block.put_slice(piece);
+            block.put_slice(chunk);
         }
         // An empty stored block marks a sync flush, without which readers keep the data buffered.
         block.put_slice(&[0, 0, 0, 0xff, 0xff]);

@@ -157,7 +157,7 @@ fn compile_rule(rule: &Rule, type_: &Type, types: &Arc<TypeTable>, path: &str) -
     if *program.type_() != Type::Bool {
         return Err(refuse("rule", "cel expression must evaluate to a bool".into()));
     }
-    program.instantiate().map_err(|mistake| refuse("rule", format!("program instantiation failed: {mistake}")))?;
+    program.instantiate().map_err(|error| refuse("rule", format!("program instantiation failed: {error}")))?;
     let message = if rule.message_expression.is_empty() {
         None
     } else {
@@ -167,7 +167,7 @@ fn compile_rule(rule: &Rule, type_: &Type, types: &Arc<TypeTable>, path: &str) -
         if *compiled.type_() != Type::String {
             return Err(refuse("messageExpression", "messageExpression must evaluate to a string".into()));
         }
-        let unusable = |mistake| refuse("messageExpression", format!("messageExpression instantiation failed: {mistake}"));
+        let unusable = |error| refuse("messageExpression", format!("messageExpression instantiation failed: {error}"));
         compiled.instantiate().map_err(unusable)?;
         Some(compiled)
     };

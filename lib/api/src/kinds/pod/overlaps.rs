@@ -15,8 +15,9 @@ impl File<'_> {
 
     /// Whether the paths are equal or one is an ancestor directory of the other.
     fn overlaps(&self, other: &Self) -> bool {
-        let holds =
-            |directory: &str, file: &str| file.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+        let holds = |directory: &str, file: &str| {
+            file.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
         !self.path.is_empty() && !other.path.is_empty() && (holds(self.path, other.path) || holds(other.path, self.path))
     }
 }

@@ -151,12 +151,6 @@ fn of_containers_by(spec: &Value, amounts_of: impl Fn(&Value, bool) -> Amounts) 
     running
 }
 
-/// Whether the spec sets pod-level requests or limits.
-#[must_use]
-pub fn has_pod_level(spec: &Value) -> bool {
-    ["requests", "limits"].iter().any(|field| amounts(spec, field).keys().any(|name| is_pod_level(name)))
-}
-
 /// Returns `Guaranteed`, `Burstable` or `BestEffort`. If pod-level resources are set, container resources are ignored.
 /// <https://kubernetes.io/docs/concepts/workloads/pods/pod-qos/>
 #[must_use]

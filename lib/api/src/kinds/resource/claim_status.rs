@@ -208,7 +208,7 @@ mod tests {
         });
         assert!(twice.len() == 1 && twice[0].starts_with("status.devices[1]: Duplicate value: "), "{twice:?}");
         let addresses = status_errors(|status| {
-            status["devices"][0]["networkData"] = json!({"ips": ["10.0.0.1/24", "10.0.0.1", "2001:DB8::1/64"]})
+            status["devices"][0]["networkData"] = json!({"ips": ["10.0.0.1/24", "10.0.0.1", "2001:DB8::1/64"]});
         });
         assert_eq!(addresses.len(), 2, "{addresses:?}");
     }

@@ -89,11 +89,11 @@ impl Connection {
         headers.extend(is_compressed.then_some((ACCEPT_ENCODING, "gzip")));
         http2.call(&Call { method, path, headers: &headers, body, is_open: false }).await?;
         let mut has_begun = false;
-        while let Some(piece) = http2.next().await? {
-            let is_refused = !has_begun && !piece.is_empty() && !request.is_answered_by(piece);
-            ensure!(!is_refused, "{}", String::from_utf8_lossy(&piece[..piece.len().min(SHOWN_MAX)]));
-            has_begun |= !piece.is_empty();
-            if !look(piece) {
+        while let Some(chunk) = http2.next().await? {
+            let is_refused = !has_begun && !chunk.is_empty() && !request.is_answered_by(chunk);
+            ensure!(!is_refused, "{}", String::from_utf8_lossy(&chunk[..chunk.len().min(SHOWN_MAX)]));
+            has_begun |= !chunk.is_empty();
+            if !look(chunk) {
                 return Ok(());
             }
         }

@@ -31,13 +31,13 @@ impl EventAges {
     }
 
     /// Processes the next response chunk; returns whether more events are expected.
-    pub fn feed(&mut self, piece: &[u8]) -> bool {
+    pub fn feed(&mut self, chunk: &[u8]) -> bool {
         let now = now_micros();
         // The previous tail and `beginning` are each shorter than a full marker, so `rest` only matches timestamps that span the
         // chunk boundary.
-        let (beginning, more) = piece.split_at(piece.len().min(MARK_BYTES - 1));
+        let (beginning, more) = chunk.split_at(chunk.len().min(MARK_BYTES - 1));
         self.rest.extend_from_slice(beginning);
-        self.times.extend(ages(&self.rest, now).chain(ages(piece, now)));
+        self.times.extend(ages(&self.rest, now).chain(ages(chunk, now)));
         self.rest.extend_from_slice(&more[more.len().saturating_sub(MARK_BYTES - 1)..]);
         self.rest.drain(..self.rest.len().saturating_sub(MARK_BYTES - 1));
         self.times.len() < self.wanted
@@ -72,7 +72,7 @@ mod tests {
         let events = format!("{{a {SENT}{:016} b}}\n", now_micros()).repeat(5);
         for length in 1..=events.len() {
             let mut seen = EventAges::of(5);
-            let wants_more = events.as_bytes().chunks(length).fold(true, |_, piece| seen.feed(piece));
+            let wants_more = events.as_bytes().chunks(length).fold(true, |_, chunk| seen.feed(chunk));
             assert_eq!((wants_more, seen.times().len()), (false, 5), "chunks of {length} bytes");
         }
     }

@@ -60,7 +60,7 @@ impl Wire {
                 }
             }
             match self.http2.next().await.map_err(gone)? {
-                Some(piece) => self.messages.extend_from_slice(piece),
+                Some(chunk) => self.messages.extend_from_slice(chunk),
                 None => return Ok(None),
             }
         }
@@ -82,8 +82,8 @@ impl Wire {
     pub async fn pass(&mut self, path: &str, request: impl Message, mut look: impl FnMut(&[u8])) -> Result<(), Status> {
         within(async {
             self.begin(path, &[request], false).await?;
-            while let Some(piece) = self.http2.next().await.map_err(gone)? {
-                look(piece);
+            while let Some(chunk) = self.http2.next().await.map_err(gone)? {
+                look(chunk);
             }
             Ok(())
         })

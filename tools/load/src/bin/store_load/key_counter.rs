@@ -23,15 +23,15 @@ impl KeyCounter {
     }
 
     /// Processes the next chunk.
-    pub fn feed(&mut self, mut piece: &[u8]) {
-        while let Some((first, rest)) = piece.split_first() {
+    pub fn feed(&mut self, mut chunk: &[u8]) {
+        while let Some((first, rest)) = chunk.split_first() {
             if self.skipped > 0 {
-                let skipped = self.skipped.min(piece.len());
+                let skipped = self.skipped.min(chunk.len());
                 self.skipped -= skipped;
-                piece = &piece[skipped..];
+                chunk = &chunk[skipped..];
                 continue;
             }
-            piece = rest;
+            chunk = rest;
             self.field = match self.field {
                 None => Some((*first, 0, 0)),
                 Some((tag, number, bits)) => {
@@ -62,7 +62,7 @@ mod tests {
         let message = [vec![0; HEAD_BYTES], answer.encode_to_vec()].concat();
         for size in [1, 5, 64, 4096] {
             let mut passing = KeyCounter::new();
-            message.chunks(size).for_each(|piece| passing.feed(piece));
+            message.chunks(size).for_each(|chunk| passing.feed(chunk));
             assert_eq!(passing.keys, 7, "in chunks of {size} bytes");
         }
     }

@@ -62,7 +62,7 @@ impl Act for Reader {
             self.link.range(request).await?.kvs.len()
         } else {
             let mut passing = KeyCounter::new();
-            self.link.pass("/etcdserverpb.KV/Range", request, |piece| passing.feed(piece)).await?;
+            self.link.pass("/etcdserverpb.KV/Range", request, |chunk| passing.feed(chunk)).await?;
             passing.keys
         };
         if found == self.expected { Ok(()) } else { Err(Status::data_loss(format!("{found} keys of {}", self.expected))) }
