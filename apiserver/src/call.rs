@@ -91,9 +91,6 @@ impl Call {
     }
 
     /// Whether the `dryRun` query parameter is set.
-    ///
-    /// # Errors
-    /// It has a value other than `All`.
     pub fn dry_run_option(&self) -> Result<bool, FieldError> {
         let given: Vec<&str> = self.info.every("dryRun").collect();
         check_dry_run(&given).map(|()| !given.is_empty())
@@ -115,9 +112,6 @@ impl Call {
 }
 
 /// Validates the values of a `dryRun` option.
-///
-/// # Errors
-/// A value other than `All`.
 pub fn check_dry_run(given: &[&str]) -> Result<(), FieldError> {
     if given.iter().all(|value| *value == "All") {
         return Ok(());

@@ -24,9 +24,6 @@ pub struct PassedConnection {
 
 impl PassedConnection {
     /// Receives a client's file descriptor over the Unix connection `from`.
-    ///
-    /// # Errors
-    /// The peer disconnected or sent no descriptor.
     pub async fn receive(from: UnixStream) -> Result<Self> {
         let client = from.async_io(Interest::READABLE, || descriptor(&from)).await?;
         let client = std::net::TcpStream::from(client);

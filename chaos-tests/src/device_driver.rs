@@ -34,7 +34,6 @@ use crate::{
 pub const RESOURCE: &str = "vendor.example/zeroes";
 /// Name of the DRA driver.
 pub const DRIVER: &str = "devices.vendor.example";
-/// Path of the CDI spec.
 const CDI_SPEC_PATH: &str = "/var/run/cdi/vendor.example.json";
 /// The CDI spec, with the edits applied to a container that claims the device.
 const CDI_SPEC: &str = r#"{"cdiVersion": "0.6.0", "kind": "vendor.example/thing", "devices": [

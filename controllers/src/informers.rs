@@ -158,7 +158,6 @@ informers! {
     service_cidrs: ServiceCidr = SERVICE_CIDRS, all(), indexers::no_keys;
     ip_addresses: IpAddress = IP_ADDRESSES, all(), indexers::no_keys;
     nodes: Node = NODES, all(), indexers::no_keys;
-    /// Leases of nodes.
     leases: Lease = LEASES, within("kube-node-lease"), indexers::no_keys;
     /// PersistentVolumes, by claim and by CSI volume handle.
     volumes: Volume = PERSISTENT_VOLUMES, all(), indexers::volume_keys;

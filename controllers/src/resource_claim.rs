@@ -74,7 +74,6 @@ pub struct Allocated {
 }
 
 impl ResourceClaim {
-    /// The allocated devices.
     pub fn devices(&self) -> impl Iterator<Item = &Allocated> {
         self.status.allocation.iter().flat_map(|allocation| &allocation.devices.results)
     }

@@ -33,9 +33,6 @@ pub struct ScaleStatus {
 }
 
 /// Gets an object's `scale` subresource.
-///
-/// # Errors
-/// The object does not exist or has no such subresource, or the request fails.
 pub async fn read(client: &Client, key: ResourceKey, namespace: &str, name: &str) -> Result<Scale, Error> {
     client.get_subresource(key, namespace, name, "scale").await
 }

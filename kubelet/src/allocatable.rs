@@ -23,9 +23,6 @@ pub struct Reserved {
 
 impl Reserved {
     /// Adds a quantity to a resource's reservation.
-    ///
-    /// # Errors
-    /// The quantity is invalid or negative, or the resource cannot be reserved.
     pub fn add(&mut self, resource: &str, text: &str) -> Result<(), &'static str> {
         let amount = text.parse::<Quantity>().ok().filter(|amount| !amount.is_negative()).ok_or("must be a positive quantity")?;
         let (sum, more) = match resource {

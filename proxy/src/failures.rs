@@ -44,7 +44,6 @@ impl Failures {
         self.0.lock().remove(&part);
     }
 
-    /// The current failures.
     #[must_use]
     pub fn current(&self) -> BTreeMap<Part, String> {
         self.0.lock().clone()

@@ -80,7 +80,6 @@ impl AllocationInputs<'_> {
         own.chain(self.added.iter().copied())
     }
 
-    /// The IPAddress of a Service.
     fn ip_address(&self, service: &Value, address: IpAddr) -> Value {
         json!({
             "kind": IP_ADDRESSES.kind,

@@ -31,9 +31,6 @@ impl fmt::Display for NodePorts {
 
 impl NodePorts {
     /// Parses `30000-32767` (first and last port) or `30000+2767` (first port and offset).
-    ///
-    /// # Errors
-    /// The text is not a valid range in either form.
     pub fn parse(text: &str) -> Result<Self, String> {
         let wrong = || format!("{text:?} is not a valid port range: expected FIRST-LAST or FIRST+OFFSET, such as 30000-32767");
         let parts = text.split_once('-').map(|(first, last)| (first, last, false));

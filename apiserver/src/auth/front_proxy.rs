@@ -54,9 +54,6 @@ fn parse(names: &str) -> Result<Vec<HeaderName>, HeaderError> {
 
 impl UserHeaders {
     /// Parses comma-separated lists of header names.
-    ///
-    /// # Errors
-    /// An entry is not a valid header name.
     pub fn parse(names: &str, uids: &str, groups: &str, extra_prefixes: &str) -> Result<Self, HeaderError> {
         let prefixes = parse(extra_prefixes)?.into_iter().map(|prefix| prefix.as_str().to_owned()).collect();
         Ok(Self { names: parse(names)?, uids: parse(uids)?, groups: parse(groups)?, extra_prefixes: prefixes })

@@ -91,9 +91,6 @@ impl Signer {
     }
 
     /// Fetches the initial keys and returns the signer's maximum token lifetime.
-    ///
-    /// # Errors
-    /// The signer is unreachable or returns an invalid response.
     pub async fn begin(&self, registry: &mut Registry) -> Result<Duration, String> {
         self.metrics.register(registry);
         self.fetch(BEGIN_DEADLINE).await?;
@@ -123,7 +120,6 @@ impl Signer {
         }
     }
 
-    /// Returns the cached keys.
     pub fn known(&self) -> CachedKeys {
         self.known.read().clone()
     }

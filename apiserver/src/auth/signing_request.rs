@@ -49,9 +49,6 @@ fn der(encoded: &str) -> Result<CertificateSigningRequestDer<'static>, &'static 
 }
 
 /// Verifies the CSR's self-signature, which proves possession of the private key. Unsupported algorithms are left to the signer.
-///
-/// # Errors
-/// The CSR is malformed or its signature is invalid.
 pub fn verify(encoded: &str) -> Result<(), &'static str> {
     let der = der(encoded)?;
     let (_, parsed) = X509CertificationRequest::from_der(&der).map_err(|_| "asn1: structure error")?;
@@ -65,9 +62,6 @@ pub fn verify(encoded: &str) -> Result<(), &'static str> {
 }
 
 /// Validates that `status.certificate` holds one or more PEM certificates and no other PEM blocks.
-///
-/// # Errors
-/// Describes the first problem found.
 pub fn check_certificates(encoded: &str) -> Result<(), String> {
     let text = BASE64_STANDARD.decode(encoded).map_err(|_| "illegal base64 data")?;
     let mut found = 0;

@@ -26,9 +26,6 @@ pub struct TokenFile(HashMap<[u8; 32], UserInfo>);
 
 impl TokenFile {
     /// Parses the file. Empty tokens are ignored; for a duplicate token, the last line wins.
-    ///
-    /// # Errors
-    /// See [`TokenFileError`].
     pub fn parse(text: &[u8]) -> Result<Self, TokenFileError> {
         let mut users = HashMap::new();
         for record in csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(text).into_records() {

@@ -174,9 +174,6 @@ fn deleted(mut secret: Value) -> Outcome {
 }
 
 /// Populates a token Secret, or deletes it if its ServiceAccount is gone.
-///
-/// # Errors
-/// A read or write of the store failed.
 async fn fill(storage: &Storage, keys: &Keys, resource: &'static Resource, secret: &Value) -> Result<(), Status> {
     if meta::is_deleting(secret) {
         return Ok(());

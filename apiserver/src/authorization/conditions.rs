@@ -71,9 +71,6 @@ impl Condition {
 }
 
 /// Whether all conditions are true for a review's spec. A false condition takes precedence over evaluation errors.
-///
-/// # Errors
-/// Lists the expressions that failed to evaluate, with their errors.
 pub fn all_hold(conditions: &[Condition], spec: &Value) -> Result<bool, String> {
     let variables = BTreeMap::from([("request".to_owned(), from_json(spec, &Type::Dyn, &NoTypes))]);
     let mut errors = Vec::new();

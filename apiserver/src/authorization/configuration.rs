@@ -83,9 +83,6 @@ pub enum ConfigError {
 }
 
 /// Parses YAML or JSON and loads the referenced kubeconfigs.
-///
-/// # Errors
-/// The text is not a valid AuthorizationConfiguration.
 pub fn parse(text: &[u8]) -> Result<Vec<AuthorizerConfig>, ConfigError> {
     let file: File = kontiki_yaml::from_slice_strict(text)?;
     let version = file.api_version.strip_prefix(GROUP).unwrap_or_default();

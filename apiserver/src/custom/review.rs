@@ -32,9 +32,6 @@ pub fn batches<'o, 'v>(mut objects: &'o [&'v Value]) -> Vec<&'o [&'v Value]> {
 }
 
 /// Builds a ConversionReview request in the first supported version of the webhook's `conversionReviewVersions`.
-///
-/// # Errors
-/// None of those versions is supported.
 pub fn build_request(webhook: &Value, uid: &str, wanted: &str, objects: &[&Value]) -> Result<Value, String> {
     let read = webhook["conversionReviewVersions"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let version = read.into_iter().find(|version| VERSIONS.contains(version)).ok_or("no supported conversion review versions")?;

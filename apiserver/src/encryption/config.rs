@@ -98,9 +98,6 @@ pub struct Rules {
 
 impl Rules {
     /// Parses YAML or JSON.
-    ///
-    /// # Errors
-    /// The input is not a valid EncryptionConfiguration.
     pub fn parse(text: &[u8]) -> Result<Self, ConfigError> {
         if text.is_empty() {
             return Err(ConfigError::Empty);

@@ -76,9 +76,6 @@ struct Configured {
 
 impl Encryption {
     /// Loads the configuration and, with `automatic_reload`, polls it for changes.
-    ///
-    /// # Errors
-    /// The file is unreadable or invalid.
     pub fn start(
         settings: Settings,
         registry: &mut Registry,
@@ -129,9 +126,6 @@ impl Encryption {
     }
 
     /// Encrypts a value for storage under `key`.
-    ///
-    /// # Errors
-    /// The provider fails to encrypt it.
     pub fn seal(&self, resource: &Resource, key: &str, value: Bytes) -> Result<Bytes, String> {
         self.with(resource, key, |chain| match chain {
             Some((chain, place)) => chain.seal(&value, place),
@@ -160,9 +154,6 @@ impl Encryption {
     }
 
     /// Decrypts a value stored under `key`, converting kube-apiserver's storage encoding to the native one.
-    ///
-    /// # Errors
-    /// No provider can decrypt it.
     pub fn open(&self, resource: &Resource, key: &str, stored: &Bytes) -> Result<Opened, String> {
         let opened = self.with(resource, key, |chain| match chain {
             Some((chain, place)) => chain.open(stored, place),

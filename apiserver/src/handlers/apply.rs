@@ -31,7 +31,6 @@ use crate::{
     warnings::Warnings,
 };
 
-/// Media type of the patch.
 pub const MEDIA_TYPE: &str = "application/apply-patch+yaml";
 /// Maximum create attempts on `AlreadyExists`. Bounded because an admission webhook can return that reason indefinitely.
 const CREATE_ATTEMPTS: u32 = 4;

@@ -135,9 +135,6 @@ pub fn as_sent(call: &Call) -> Option<Value> {
 }
 
 /// Parses the body without applying a schema.
-///
-/// # Errors
-/// As [`json`].
 pub fn value(call: &Call, kind: &str) -> Result<Value, Status> {
     let body = json(call, kind)?;
     serde_json::from_slice(&body).map_err(|error| decode::unparsable(kind, &body, &decode::go_syntax_error(&error, &body)))
@@ -153,9 +150,6 @@ pub fn decode_new(call: &Call, resource: &Resource) -> Result<Value, Status> {
 }
 
 /// Decodes a subresource's request object that is not persisted, such as a Binding.
-///
-/// # Errors
-/// As [`decode_new`].
 pub fn decode_part(call: &Call, resource: &Resource, part: &Subresource) -> Result<Value, Status> {
     let options = options::of_write(call, "CreateOptions", false)?;
     let expected = Expected::of_subresource(resource, part);
@@ -167,9 +161,6 @@ pub fn decode_part(call: &Call, resource: &Resource, part: &Subresource) -> Resu
 }
 
 /// Decodes the object to write. Decoding warnings reach the client even if the write fails.
-///
-/// # Errors
-/// As [`json`] and [`Resource::decode`].
 pub fn decode(call: &Call, resource: &Resource, validation: FieldValidation) -> Result<Value, Status> {
     let Decoded { object, warnings } = read(call, resource, validation)?;
     call.warnings.extend(warnings);

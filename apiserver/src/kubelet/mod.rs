@@ -53,9 +53,6 @@ pub struct KubeletClient {
 
 impl KubeletClient {
     /// Creates a client that verifies kubelets according to `trust` and presents the optional client certificate `identity`.
-    ///
-    /// # Errors
-    /// The CA bundle has no usable certificate.
     pub fn new(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -> Result<Self, String> {
         let connector = |trust| tls::config(trust, identity.clone()).map(TlsConnector::from);
         Ok(Self { connector: connector(trust)?, unverified: connector(Trust::Anyone)? })

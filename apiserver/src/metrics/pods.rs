@@ -24,9 +24,6 @@ use serde_json::Value;
 use crate::cache::Caches;
 
 /// Renders `/metrics/resources`.
-///
-/// # Errors
-/// Encoding the metrics fails.
 pub fn page(caches: &Arc<Caches>) -> Result<String, Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Pods(Arc::clone(caches))));

@@ -89,9 +89,6 @@ where
     }
 
     /// Connects to one of `addresses` and returns that address with the connection.
-    ///
-    /// # Errors
-    /// Every connection attempt fails.
     pub async fn open(
         &self,
         addresses: &[String],
@@ -143,9 +140,6 @@ enum Failure {
 impl Connections {
     /// Sends a request to one of `addresses`, reusing an idle connection if possible. `config` builds the TLS configuration when
     /// a new connection is needed.
-    ///
-    /// # Errors
-    /// No address is reachable, or the response times out or cannot be read.
     pub(super) async fn ask(
         &self,
         addresses: Vec<String>,

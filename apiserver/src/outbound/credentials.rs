@@ -40,9 +40,6 @@ impl Eq for Credentials {}
 
 impl Credentials {
     /// Parses a kubeconfig. `read` loads each referenced file and receives the path exactly as written in the kubeconfig.
-    ///
-    /// # Errors
-    /// The kubeconfig is invalid, or a referenced file cannot be read.
     pub fn parse(text: &[u8], read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static) -> Result<Self, String> {
         let text = text.to_vec();
         let known = Reloading::new(move || {

@@ -33,7 +33,6 @@ impl Endpoints {
         addresses
     }
 
-    /// Marks an endpoint as unresponsive.
     pub(super) fn mark_unresponsive(&self, address: &str) {
         let mut silent = self.0.lock();
         if silent.len() < SILENT_MAX {

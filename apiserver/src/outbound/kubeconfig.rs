@@ -42,18 +42,12 @@ struct Endpoint {
 
 impl Server {
     /// Parses a kubeconfig. `read` loads each referenced file and receives the path exactly as written in the kubeconfig.
-    ///
-    /// # Errors
-    /// The kubeconfig is invalid, or a referenced file cannot be read.
     pub fn parse(text: &[u8], read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static) -> Result<Self, String> {
         let text = text.to_vec();
         Ok(Self { endpoint: Reloading::new(move || Endpoint::parse(&text, &read))?, connections: Arc::default() })
     }
 
     /// Reads a kubeconfig file. Relative paths are resolved against the file's directory.
-    ///
-    /// # Errors
-    /// The file cannot be read, or [`Self::parse`] fails.
     pub fn load(path: &Path) -> Result<Self, String> {
         let text = std::fs::read(path).map_err(|error| error.to_string())?;
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
@@ -61,17 +55,11 @@ impl Server {
     }
 
     /// Posts JSON and returns the parsed response body, or null if the body is not JSON.
-    ///
-    /// # Errors
-    /// The server is unreachable or returns an error status.
     pub async fn post(&self, body: &Value, deadline: Duration) -> Result<Value, String> {
         self.exchange(body, tokio::time::Instant::now() + deadline).await.map_err(|failure| failure.error)
     }
 
     /// Like [`Self::post`], but retries temporary failures with backoff.
-    ///
-    /// # Errors
-    /// The server is unreachable, or returns an error status on the last attempt.
     pub async fn ask(&self, body: &Value, deadline: Duration) -> Result<Value, String> {
         let (until, mut pause) = (tokio::time::Instant::now() + deadline, PAUSE);
         for _ in 1..ATTEMPTS {

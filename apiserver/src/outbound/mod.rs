@@ -63,9 +63,6 @@ pub struct Identity {
 
 impl Identity {
     /// Builds a resolver that presents this certificate in every handshake.
-    ///
-    /// # Errors
-    /// The PEM is invalid, or the key does not match the certificate.
     pub fn resolver(&self) -> Result<Arc<dyn ResolvesClientCert>, String> {
         let chain = CertificateDer::pem_slice_iter(&self.certificate).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| format!("{error:?}"))?;
@@ -98,9 +95,6 @@ pub struct Target {
 
 impl Target {
     /// Parses the `clientConfig` of a webhook.
-    ///
-    /// # Errors
-    /// `caBundle` is not base64, or `url` is invalid.
     pub fn of_client_config(config: &Value) -> Result<Self, String> {
         let bundle = config["caBundle"].as_str().unwrap_or_default();
         let authorities =

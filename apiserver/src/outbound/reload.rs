@@ -21,9 +21,6 @@ struct Source<T> {
 
 impl<T> Reloading<T> {
     /// Loads the initial value.
-    ///
-    /// # Errors
-    /// `read` fails.
     pub(super) fn new(read: impl Fn() -> Result<T, String> + Send + Sync + 'static) -> Result<Self, String> {
         let last = Mutex::new((Instant::now(), Arc::new(read()?)));
         Ok(Self(Arc::new(Source { read: Box::new(read), last })))

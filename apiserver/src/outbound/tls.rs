@@ -27,9 +27,6 @@ pub enum Trust<'a> {
 
 /// Builds a client configuration that verifies servers according to `trust` and gets its certificate from `identity` in each
 /// handshake.
-///
-/// # Errors
-/// The CA bundle has no usable certificate.
 pub fn config(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -> Result<Arc<ClientConfig>, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));

@@ -38,9 +38,6 @@ impl EventLeases {
     }
 
     /// Returns the ID of a lease that covers a full Event TTL, or 0 if expiry is disabled.
-    ///
-    /// # Errors
-    /// The store fails to grant a lease.
     pub async fn next(&self, kv: &dyn Kv) -> Result<i64, Error> {
         if self.life.is_zero() {
             return Ok(0);

@@ -20,16 +20,16 @@ use super::{DEADLINE, DEPLOYMENT, Fixture};
 /// Replica count of the example Deployment.
 const REPLICAS: usize = 3;
 
-fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
+pub(super) fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
     let text = kubectl.run(&[&["get", "-o", "json"], arguments].concat())?;
     serde_json::from_str(&text).context("parse what kubectl printed")
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list["items"].as_array().into_iter().flatten()
 }
 
-fn name(object: &Value) -> &str {
+pub(super) fn name(object: &Value) -> &str {
     object["metadata"]["name"].as_str().unwrap_or_default()
 }
 

@@ -6,20 +6,10 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::Value;
 
-use super::{DEADLINE, Fixture};
-
-fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
-    let text = kubectl.run(&[&["get", "-o", "json"], arguments].concat())?;
-    serde_json::from_str(&text).context("parse what kubectl printed")
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list["items"].as_array().into_iter().flatten()
-}
-
-fn name(object: &Value) -> &str {
-    object["metadata"]["name"].as_str().unwrap_or_default()
-}
+use super::{
+    DEADLINE, Fixture,
+    pods::{get, items, name},
+};
 
 const MANIFEST: &str = r#"
 apiVersion: v1

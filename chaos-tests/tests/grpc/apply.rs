@@ -8,6 +8,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::host::Host;
 
+use super::get::words;
 use crate::Test;
 
 pub const TESTS: &[(&str, Test)] = &[
@@ -45,10 +46,6 @@ impl Run {
         );
         Ok(self)
     }
-}
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
 }
 
 fn kontiki(host: &Host, line: &str) -> Result<Run> {

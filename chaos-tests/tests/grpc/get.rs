@@ -47,7 +47,7 @@ fn reading(host: &Host) -> Result<()> {
     usage(host).context("usage")
 }
 
-fn words(line: &str) -> Vec<&str> {
+pub(super) fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 

@@ -13,6 +13,7 @@ use kontiki_chaos_tests::{
     host::{DEADLINE, Host},
 };
 
+use super::get::words;
 use crate::Test;
 
 pub const TESTS: &[(&str, Test)] = &[("commands_behave_as_kubectl", commands_behave_as_kubectl)];
@@ -51,10 +52,6 @@ fn outcome(mut command: Command) -> Result<Outcome> {
     let output = command.output().with_context(|| format!("run {command:?}"))?;
     let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     Ok(Outcome { code: output.status.code(), stdout, stderr })
-}
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
 }
 
 /// Runs `kontiki` with space-separated arguments.

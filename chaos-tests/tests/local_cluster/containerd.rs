@@ -18,7 +18,7 @@ use kontiki_chaos_tests::{
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::registries::Registry;
+use super::{egress::records, registries::Registry};
 
 pub const TESTS: &[(&str, crate::Test)] = &[("pods_run_and_survive_restarts_of_containerd", all)];
 
@@ -99,10 +99,6 @@ fn start(host: &Host) -> Result<()> {
     let refused = host.kontiki(&["up", "--runtime=embedded"]).err().context("the runtime was changed")?;
     ensure!(refused.to_string().contains("exists with --runtime containerd, not embedded"), "{refused}");
     host.import_tiny()
-}
-
-fn records(host: &Host) -> Records {
-    Records { name: host.name.clone(), root: host.state(), size: Size { servers: 1, agents: 1 } }
 }
 
 /// Builds a pod with `restartPolicy: Never`. The fields of `spec` and `container` are merged into the pod spec and the container

@@ -147,7 +147,7 @@ fn an_offline_cluster_only_pulls_images(host: &Host) -> Result<()> {
     Ok(())
 }
 
-fn records(host: &Host) -> Records {
+pub(super) fn records(host: &Host) -> Records {
     Records { name: host.name.clone(), root: host.state(), size: Size { servers: 1, agents: 1 } }
 }
 

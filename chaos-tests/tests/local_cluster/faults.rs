@@ -23,7 +23,7 @@ pub const TESTS: &[(&str, crate::Test)] = &[
     ("scenario_file_checks_limits_and_undoes_its_fault_on_a_signal", scenario_file),
 ];
 
-fn refused(host: &Host, arguments: &[&str], expected: &str) -> Result<()> {
+pub(super) fn refused(host: &Host, arguments: &[&str], expected: &str) -> Result<()> {
     let error = host.kontiki(arguments).err().with_context(|| format!("{arguments:?} succeeded"))?.to_string();
     ensure!(error.contains(expected), "{arguments:?}: {error}");
     Ok(())

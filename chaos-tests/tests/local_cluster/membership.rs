@@ -9,18 +9,14 @@ use kontiki_chaos_tests::{
 };
 use serde_json::json;
 
+use super::faults::refused;
+
 pub const TESTS: &[(&str, crate::Test)] = &[
     ("every_node_is_replaced_and_the_data_stays", every_node_is_replaced_and_the_data_stays),
     ("a_cluster_is_restored_from_its_keys_and_a_snapshot", a_cluster_is_restored_from_its_keys_and_a_snapshot),
 ];
 
 const DEADLINE: Duration = Duration::from_secs(120);
-
-fn refused(host: &Host, arguments: &[&str], expected: &str) -> Result<()> {
-    let error = host.kontiki(arguments).err().with_context(|| format!("{arguments:?} succeeded"))?.to_string();
-    ensure!(error.contains(expected), "{arguments:?}: {error}");
-    Ok(())
-}
 
 fn nodes(host: &Host) -> Result<String> {
     host.kubectl()?.run(&["get", "nodes", "-o", "jsonpath={.items[*].metadata.name}"])

@@ -46,10 +46,6 @@ pub struct Arguments {
     name: String,
 }
 
-fn is_healthy(cluster: &str) -> Result<bool> {
-    Ok(kontiki_local::status::report(cluster)?.problems.is_empty())
-}
-
 pub fn run(command: Command) -> Result<ExitCode> {
     let arguments = match command {
         Command::List => {
@@ -64,27 +60,17 @@ pub fn run(command: Command) -> Result<ExitCode> {
     preflight::check()?;
     let runtime = super::runtime()?;
     let cancel = runtime.block_on(async { super::until_signal() })?;
-    let (cluster, observe) = (arguments.name, kontiki_local::status::sample);
+    let cluster = arguments.name;
     let passed = if let Some(scenario) = file {
         // A dropped SSH session must not leave the fault in place.
         let (mut hangup, stop) = (runtime.block_on(async { signal(SignalKind::hangup()) })?, cancel.clone());
         runtime.spawn(async move { hangup.recv().await.inspect(|()| stop.cancel()) });
-        let options = custom::Options {
-            cluster,
-            report_dir: arguments.report_dir,
-            observe,
-            is_healthy,
-            leader: kontiki_local::status::leader,
-        };
+        let options = custom::Options { cluster, report_dir: arguments.report_dir };
         custom::run(&scenario, &options, &cancel)?
     } else {
         let seed = arguments.seed.unwrap_or_else(|| u64::from(uuid::Uuid::new_v4().as_fields().0));
         let scenario = arguments.scenario.unwrap_or_default();
-        run::run(
-            runtime.handle(),
-            &Options { cluster, scenario, seed, addresses: arguments.probe, observe, is_healthy },
-            &cancel,
-        )?
+        run::run(runtime.handle(), &Options { cluster, scenario, seed, addresses: arguments.probe }, &cancel)?
     };
     Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -125,7 +125,6 @@ async fn reconcile(context: Arc<Context>, memory: HpaStates, key: ObjectKey) -> 
     Ok(Some(SYNC_PERIOD))
 }
 
-/// The desired scale.
 #[derive(Default)]
 struct DesiredScale {
     /// `None` if the metrics are unavailable.

@@ -45,7 +45,6 @@ pub struct Settings {
 pub struct ResourceSettings {
     /// Percentile of the target.
     pub target_percentile: f64,
-    /// Percentile of the lower bound.
     pub lower_bound_percentile: f64,
     /// Percentile of the upper bound.
     pub upper_bound_percentile: f64,

@@ -9,6 +9,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use kontiki_cluster::backup::{Location, RestoreOptions, Restored, restore_isolated};
 use kontiki_host::files::{PUBLIC, SECRET, remove_if_exists, write_atomically};
+use kontiki_node::files::read_text;
 
 use crate::{
     faults, join,
@@ -94,10 +95,13 @@ impl Target {
     pub fn install(&self) -> Result<Option<PathBuf>> {
         let (paths, staging) = (&self.paths, self.staging());
         let keys = staging.join("server/pki");
-        let ca = read(&keys.join("ca.crt"))?;
-        ensure!(ca == read(&keys.join("node-ca.crt"))?, "this is not the backup of a local cluster; restore it without --local");
+        let ca = read_text(&keys.join("ca.crt"))?;
         ensure!(
-            read(&paths.pki().join("ca.crt")).ok().is_none_or(|own| own == ca),
+            ca == read_text(&keys.join("node-ca.crt"))?,
+            "this is not the backup of a local cluster; restore it without --local"
+        );
+        ensure!(
+            read_text(&paths.pki().join("ca.crt")).ok().is_none_or(|own| own == ca),
             "this is the backup of another cluster than {}; restore it under a new name",
             paths.name()
         );
@@ -137,17 +141,13 @@ impl Drop for Target {
     }
 }
 
-fn read(path: &Path) -> Result<String> {
-    fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
-}
-
 fn copy_keys(from: &Path, to: &Path) -> Result<()> {
-    let copy = |name: &str, mode| write_atomically(&to.join(name), read(&from.join(name))?.as_bytes(), mode);
+    let copy = |name: &str, mode| write_atomically(&to.join(name), read_text(&from.join(name))?.as_bytes(), mode);
     for ca in ["ca", "store-ca", "front-proxy-ca"] {
         copy(&format!("{ca}.crt"), PUBLIC)?;
         copy(&format!("{ca}.key"), SECRET)?;
     }
-    let key = rcgen::KeyPair::from_pem(&read(&from.join("service-account.key"))?).context("parse the ServiceAccount key")?;
+    let key = rcgen::KeyPair::from_pem(&read_text(&from.join("service-account.key"))?).context("parse the ServiceAccount key")?;
     write_atomically(&to.join("service-account.pub"), key.public_key_pem().as_bytes(), PUBLIC)?;
     copy("service-account.key", SECRET)?;
     copy("encryption.yaml", SECRET)

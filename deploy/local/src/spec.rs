@@ -195,7 +195,6 @@ pub enum Formation {
 pub struct PortMapping {
     /// Listen address on the host.
     pub listen: IpAddr,
-    /// Port of the host.
     pub host: u16,
     /// Port of the node.
     pub node: u16,

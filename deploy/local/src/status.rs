@@ -23,6 +23,10 @@ pub fn report(name: &str) -> Result<Report> {
     Ok(status::diagnose(&observed, Timestamp::now()))
 }
 
+pub fn is_healthy(name: &str) -> Result<bool> {
+    Ok(report(name)?.problems.is_empty())
+}
+
 /// The server that leads the Raft cluster, if there is one.
 pub fn leader(name: &str) -> Result<Option<String>> {
     Ok(report(name)?.members.into_iter().find(|member| member.state == "leader").map(|member| member.name))

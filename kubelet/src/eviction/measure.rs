@@ -17,7 +17,6 @@ use crate::{
     volumes,
 };
 
-/// Measures the node.
 pub async fn node(options: &Options) -> Measures {
     let Ok(stats) = options.cgroups.node_stats().await else { return Measures::new() };
     let (root, capacity) = (options.root.clone(), options.capacity.memory_bytes);

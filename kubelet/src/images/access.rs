@@ -99,9 +99,6 @@ pub struct ImageAccess {
 impl ImageAccess {
     /// Loads the records from `directory`. If they are corrupt, pods must pull each image again, because private images would
     /// otherwise become available to all.
-    ///
-    /// # Errors
-    /// The file exists but cannot be read.
     pub fn open(directory: &Path, verification: Verification) -> io::Result<Self> {
         let file = directory.join(FILE);
         let records = match disk::read(&file) {
@@ -136,7 +133,6 @@ impl ImageAccess {
         self.change(|records| records.arrived(name, id, Some(with), self.verification.wants_proof()))
     }
 
-    /// Records an anonymous pull.
     pub fn record_anonymous_pull(&self, name: &str, id: &str) -> io::Result<()> {
         self.change(|records| records.arrived(name, id, None, self.verification.wants_proof()))
     }

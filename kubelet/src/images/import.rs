@@ -75,9 +75,6 @@ pub struct Import<'a> {
 
 impl Import<'_> {
     /// Imports every image. Records are written only after all layers of all images are unpacked and verified.
-    ///
-    /// # Errors
-    /// The source is not a valid image archive, or a store cannot be written.
     pub fn run(&self, source: Source<'_>) -> io::Result<Imported> {
         let Some(first) = self.stores.first() else { return Ok(Imported::default()) };
         let spool = first.staging().new_path();
@@ -97,9 +94,6 @@ impl Import<'_> {
 
     /// Converts every image to a Docker archive, the format that containerd imports, instead of storing it. The image at index n
     /// of the result is written to `n.tar` in `directory`. The caller removes the directory.
-    ///
-    /// # Errors
-    /// The source is not a valid image archive, or `directory` cannot be written.
     pub fn convert(&self, source: Source<'_>, directory: &Path) -> io::Result<Imported> {
         let (images, imported) = self.read(source, &directory.join("spool"))?;
         for (number, (image, record)) in images.iter().zip(&imported.images).enumerate() {
@@ -125,9 +119,6 @@ impl Import<'_> {
     }
 
     /// The images of an archive that [`Self::convert`] wrote.
-    ///
-    /// # Errors
-    /// The archive cannot be read.
     pub fn inspect(archive: &Path) -> io::Result<Vec<ImageRecord>> {
         let import = Import { stores: &[], tag: None, progress: &|_| {} };
         // The archive is uncompressed, so nothing is spooled.

@@ -13,7 +13,6 @@ pub fn append(archive: &mut tar::Builder<Vec<u8>>, name: &str, contents: &[u8]) 
     archive.append_data(&mut header, name, contents).unwrap();
 }
 
-/// An archive of files.
 pub fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
     files.iter().for_each(|(name, contents)| append(&mut archive, name, contents));

@@ -20,9 +20,6 @@ pub enum Verification {
 
 impl Verification {
     /// Parses `imagePullCredentialsVerificationPolicy` and `preloadedImagesVerificationAllowlist`.
-    ///
-    /// # Errors
-    /// Returns the name of the invalid field and the reason.
     pub fn read(policy: Option<&str>, listed: &[String]) -> Result<Self, (&'static str, String)> {
         let wrong = |why: String| ("preloadedImagesVerificationAllowlist", why);
         let policy = match policy {

@@ -7,9 +7,6 @@ use std::{fs, io, net::IpAddr, path::Path};
 pub const SETTINGS: &str = "/proc/sys/net";
 
 /// Enables IP forwarding for the families of `addresses`.
-///
-/// # Errors
-/// A required sysctl cannot be changed.
 pub fn allow(settings: &Path, addresses: &[IpAddr]) -> io::Result<()> {
     if addresses.iter().any(IpAddr::is_ipv4) {
         set(&settings.join("ipv4/ip_forward"), "1")?;

@@ -52,7 +52,6 @@ pub fn cgroup(pod: &Pod) -> String {
     format!("{group}/pod{}", model::uid(pod))
 }
 
-/// The directory of a pod's logs.
 pub fn log_directory(options: &Options, pod: &Pod) -> PathBuf {
     options.logs.join(format!("{}_{}_{}", model::namespace(pod), model::name(pod), model::uid(pod)))
 }

@@ -53,7 +53,6 @@ pub struct ServiceSpec {
     pub ports: Vec<ServicePort>,
 }
 
-/// A port of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct ServicePort {

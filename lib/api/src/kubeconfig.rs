@@ -151,9 +151,6 @@ pub struct Context {
 
 impl Kubeconfig {
     /// Parses YAML or JSON.
-    ///
-    /// # Errors
-    /// The syntax is invalid, or a known field has the wrong type.
     pub fn parse(text: &[u8]) -> Result<Self, Error> {
         Ok(kontiki_yaml::from_slice(text)?)
     }
@@ -166,9 +163,6 @@ impl Kubeconfig {
 
     /// Returns the cluster and the user of the current context. If there is no current context, returns the first cluster and the
     /// first user. An undefined user resolves to empty credentials.
-    ///
-    /// # Errors
-    /// The selected cluster is not defined.
     pub fn resolve(&self) -> Result<(Cluster, User), Error> {
         let context = self.context();
         let cluster = self.clusters.iter().find(|named| context.is_none_or(|context| named.name == context.cluster));
@@ -185,9 +179,6 @@ impl Cluster {
     }
 
     /// The CA certificates as PEM, if any are configured.
-    ///
-    /// # Errors
-    /// The data is not base64, or the file cannot be read.
     pub fn ca_certificates(&self, read: ReadFile<'_>) -> Result<Option<Vec<u8>>, Error> {
         data_or_file(&self.certificate_authority_data, &self.certificate_authority, read)
     }
@@ -222,17 +213,11 @@ impl User {
     }
 
     /// The client certificate as PEM, if one is configured.
-    ///
-    /// # Errors
-    /// The data is not base64, or the file cannot be read.
     pub fn certificate(&self, read: ReadFile<'_>) -> Result<Option<Vec<u8>>, Error> {
         data_or_file(&self.client_certificate_data, &self.client_certificate, read)
     }
 
     /// The private key as PEM, if one is configured.
-    ///
-    /// # Errors
-    /// The data is not base64, or the file cannot be read.
     pub fn key(&self, read: ReadFile<'_>) -> Result<Option<Vec<u8>>, Error> {
         data_or_file(&self.client_key_data, &self.client_key, read)
     }
@@ -259,9 +244,6 @@ impl fmt::Debug for Document {
 
 impl Document {
     /// Parses YAML or JSON. Blank text is an empty kubeconfig.
-    ///
-    /// # Errors
-    /// The syntax is invalid.
     pub fn parse(text: &str) -> Result<Self, Error> {
         Ok(Self(if text.trim().is_empty() { json!({}) } else { kontiki_yaml::from_slice(text.as_bytes())? }))
     }
@@ -273,9 +255,6 @@ impl Document {
     }
 
     /// Adds or replaces a cluster, a user and a context that are all called `name`, and makes that context the current one.
-    ///
-    /// # Errors
-    /// The document is not a map.
     pub fn insert(&mut self, name: &str, cluster: Cluster, user: User) -> Result<(), Error> {
         if !self.0.is_object() {
             return Err(Error::NotAMap);

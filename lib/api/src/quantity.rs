@@ -185,9 +185,6 @@ fn refuse_suffix(suffix: &str) -> QuantityError {
 
 /// Returns the canonical string that Kubernetes stores: the same value in its original format (binary, decimal or exponent), with
 /// the largest suffix that gives an integer.
-///
-/// # Errors
-/// `text` is not a valid quantity.
 pub fn canonical(text: &str) -> Result<String, QuantityError> {
     let quantity: Quantity = text.parse()?;
     if text.ends_with('i') {

@@ -106,9 +106,6 @@ pub struct Loop {
 
 impl Expr {
     /// Creates a node and computes its depth.
-    ///
-    /// # Errors
-    /// The nesting depth exceeds the limit.
     pub fn new(at: usize, kind: Kind) -> Result<Self, Issue> {
         let mut depth = 0;
         kind.any_part(&mut |part| {

@@ -51,9 +51,6 @@ impl Budget {
     }
 
     /// Charges `units` to the budget.
-    ///
-    /// # Errors
-    /// The remaining budget is insufficient.
     pub fn spend(&mut self, units: u64) -> std::result::Result<(), EvalError> {
         self.spent = self.spent.saturating_add(units);
         match self.left.checked_sub(units) {
@@ -69,7 +66,6 @@ impl Budget {
     }
 }
 
-/// Evaluates an expression.
 pub fn evaluate(expression: &Expr, zeros: &Zeros, variables: &dyn Variables, budget: &mut Budget) -> Result {
     Evaluation { variables, zeros, scope: Vec::new(), patterns: Patterns::default(), budget }.value(expression)
 }

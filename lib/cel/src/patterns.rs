@@ -24,9 +24,6 @@ pub struct Patterns(Vec<(Arc<str>, Result<Expression, String>)>);
 
 impl Patterns {
     /// Returns the compiled pattern, compiling it on a cache miss.
-    ///
-    /// # Errors
-    /// As [`compile_expression`].
     pub fn get(&mut self, pattern: &Arc<str>) -> Result<&Expression, String> {
         let place = match self.0.iter().position(|(known, _)| known == pattern) {
             Some(place) => place,

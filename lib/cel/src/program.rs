@@ -66,9 +66,6 @@ pub struct Program {
 
 impl Program {
     /// Parses and type-checks an expression.
-    ///
-    /// # Errors
-    /// Returns the syntax or type errors.
     pub fn compile(source: &str, environment: &Environment) -> Result<Self, Issues> {
         // Nodes are identified by address, so the tree must not move after this.
         let expression = Arc::new(Self::read(source, environment.binds)?);
@@ -79,9 +76,6 @@ impl Program {
     }
 
     /// Parses an expression without type checking. Type errors surface during evaluation.
-    ///
-    /// # Errors
-    /// Returns the syntax error.
     pub fn parse(source: &str) -> Result<Self, Issues> {
         let expression = Self::read(source, false)?;
         Ok(Self { expression: expression.into(), type_: Type::Dyn, zeros: Arc::default() })
@@ -123,9 +117,6 @@ impl Program {
     }
 
     /// Evaluates the expression, charging its cost to `budget`.
-    ///
-    /// # Errors
-    /// A runtime error occurred or the budget was exceeded.
     pub fn evaluate(&self, variables: &dyn Variables, budget: &mut Budget) -> Result<Value, EvalError> {
         eval::evaluate(&self.expression, &self.zeros, variables, budget)
     }

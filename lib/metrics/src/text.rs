@@ -9,9 +9,6 @@ use prometheus_client::{encoding, registry::Registry};
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Encodes a registry in the Prometheus text format.
-///
-/// # Errors
-/// A collector failed to encode its metrics.
 pub fn text(registry: &Registry) -> Result<String, Error> {
     let mut open = String::new();
     encoding::text::encode(&mut open, registry)?;

@@ -20,9 +20,6 @@ pub fn is_plain(document: &[u8], scalar: &str) -> bool {
 }
 
 /// Resolves a tagged scalar. A scalar with an unknown tag resolves to a string.
-///
-/// # Errors
-/// The scalar is not valid for the tag's type.
 pub fn tagged(tag: &str, scalar: String) -> Result<Value, String> {
     let is_of_type = match tag {
         "!null" => Value::is_null,

@@ -18,9 +18,6 @@ fn error_offset(text: &[u8]) -> Option<usize> {
 }
 
 /// Replaces the escape `\'` in double quotes, which go-yaml accepts, by `'`.
-///
-/// # Errors
-/// The budget is exceeded.
 pub fn unescape_apostrophes(text: &mut Cow<'_, [u8]>) -> Result<(), String> {
     if !text.windows(2).any(|pair| pair == br"\'") {
         return Ok(());
@@ -35,9 +32,6 @@ pub fn unescape_apostrophes(text: &mut Cow<'_, [u8]>) -> Result<(), String> {
 
 /// Gives each definition of a redefined anchor a unique name, and updates its aliases. Otherwise serde_norway resolves an alias
 /// of a redefined anchor to whichever anchor is defined next.
-///
-/// # Errors
-/// The parsing budget is exceeded.
 pub fn rename_redefined_anchors(text: &mut Cow<'_, [u8]>) -> Result<(), String> {
     let candidates = candidates(text);
     if candidates.is_empty() {

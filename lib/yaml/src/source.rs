@@ -7,9 +7,6 @@ use std::borrow::Cow;
 const TAG_DIRECTIVE: &str = "%TAG !! !!\n";
 
 /// Converts a body with a UTF-16 byte order mark to UTF-8. Removes any byte order mark.
-///
-/// # Errors
-/// The UTF-16 is malformed.
 pub fn to_utf8(body: &[u8]) -> Result<Cow<'_, [u8]>, String> {
     let (bytes, unit): (_, fn([u8; 2]) -> u16) = match body {
         [0xff, 0xfe, rest @ ..] => (rest, u16::from_le_bytes),

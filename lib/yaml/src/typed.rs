@@ -47,9 +47,6 @@ impl de::Error for Error {
 }
 
 /// Deserializes the first document. The last of duplicate keys wins.
-///
-/// # Errors
-/// The syntax is invalid, or the document does not match `T`.
 pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
     let document = decode(text)?;
     T::deserialize(Field { value: &document.value, path: Vec::new(), text })

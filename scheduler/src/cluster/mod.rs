@@ -174,7 +174,6 @@ impl Cluster {
         self.surroundings.storage += 1;
     }
 
-    /// Labels of a namespace.
     pub fn namespace(&self, name: &str) -> Option<&Labels> {
         self.namespaces.get(name)
     }

@@ -7,7 +7,6 @@ use kontiki_proto::mvccpb::{KeyValue, event::EventType};
 use crate::check::watch::{Event, Message};
 use crate::history::{Answer, Call, Entry, Key, Outcome, Step, Value};
 
-/// The bytes of a key.
 pub fn key(key: Key) -> Bytes {
     format!("key/{key}").into()
 }
@@ -17,7 +16,6 @@ pub fn to_key(bytes: &[u8]) -> Option<Key> {
     std::str::from_utf8(bytes.strip_prefix(b"key/")?).ok()?.parse().ok()
 }
 
-/// The bytes of a value.
 pub fn value(value: Value) -> Bytes {
     value.to_string().into()
 }

@@ -23,9 +23,6 @@ pub(super) fn provider(named: &[String]) -> CryptoProvider {
 }
 
 /// Performs the server side of a TLS handshake.
-///
-/// # Errors
-/// The client disconnects, or negotiation fails.
 pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     mut config: Arc<ServerConfig>,
     stream: S,

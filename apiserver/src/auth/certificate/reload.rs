@@ -64,9 +64,6 @@ impl CaFiles {
 
 impl ReloadingTls {
     /// Loads the initial configuration.
-    ///
-    /// # Errors
-    /// A file cannot be read or is not a valid CA bundle.
     pub fn new(files: CaFiles, serving: Serving) -> Result<Arc<Self>, TlsError> {
         // Take the stamps first, so that a change during the read triggers a reload.
         let stamps = files.stamps();

@@ -65,9 +65,6 @@ pub struct AuthenticationConfig {
 
 impl AuthenticationConfig {
     /// Parses YAML or JSON. `own` is the ServiceAccount token issuer, whose URL no JWT issuer may use.
-    ///
-    /// # Errors
-    /// The text is not a valid AuthenticationConfiguration.
     pub fn parse(text: &[u8], own: &str) -> Result<Self, ConfigError> {
         let file: File = kontiki_yaml::from_slice_strict(text)?;
         let version = file.api_version.strip_prefix(GROUP).unwrap_or_default();

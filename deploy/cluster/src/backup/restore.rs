@@ -47,7 +47,6 @@ pub struct RestoreOptions {
     pub name: Option<String>,
     /// The server's address; detected by default.
     pub address: Option<IpAddr>,
-    /// The store's peer port.
     pub store_peer_port: u16,
 }
 

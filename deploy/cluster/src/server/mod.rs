@@ -89,7 +89,6 @@ pub struct Options {
     pub kubeconfig: PathBuf,
     /// The store's client port.
     pub store_client_port: u16,
-    /// The store's peer port.
     pub store_peer_port: u16,
     /// Whether the server runs the controllers, and so needs their port.
     pub has_controllers: bool,

@@ -28,6 +28,7 @@ use crate::{
     paths::Paths,
     provision,
     spec::ClusterSpec,
+    status,
 };
 
 /// Namespace of the written objects. It is created before a run and deleted afterwards.
@@ -45,10 +46,6 @@ const NAMESPACE_DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The parameters of a run.
 pub struct Options {
-    /// Samples the state of the named cluster.
-    pub observe: fn(&str) -> Result<Observed>,
-    /// Whether `kontiki status` finds no problem in the named cluster.
-    pub is_healthy: fn(&str) -> Result<bool>,
     /// Name of the cluster.
     pub cluster: String,
     /// Name of the scenario.
@@ -63,7 +60,6 @@ pub struct Options {
 struct Run<'a> {
     cluster: &'a str,
     load: Load,
-    observe: fn(&str) -> Result<Observed>,
     before: Observed,
     last: Observed,
     is_silent: bool,
@@ -78,10 +74,10 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
         bail!("unknown scenario {}; `kontiki chaos list` shows the scenarios", options.scenario);
     };
     let paths = Paths::new(&options.cluster)?;
-    let before = (options.observe)(&options.cluster)?;
+    let before = status::sample(&options.cluster)?;
     let spec = provision::read_spec(&paths)?;
     ensure!(
-        (options.is_healthy)(&options.cluster)?,
+        status::is_healthy(&options.cluster)?,
         "cluster {} is not healthy, so the results would be meaningless: see `kontiki status --name {}`",
         options.cluster,
         options.cluster
@@ -90,8 +86,7 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
     runtime.block_on(create_namespace(&client))?;
     let load = Load::start(runtime, client.clone(), NAMESPACE, &options.addresses);
     let last = before.clone();
-    let mut run =
-        Run { cluster: &options.cluster, observe: options.observe, load, before, last, is_silent: false, passed: true, cancel };
+    let mut run = Run { cluster: &options.cluster, load, before, last, is_silent: false, passed: true, cancel };
     run.note(&format!("cluster {}, scenario {}, seed {}", options.cluster, scenario.name, options.seed));
     let done = run.steps(scenario, &spec, options.seed).and_then(|()| run.verify(runtime, &client));
     let passed = run.passed;
@@ -197,7 +192,7 @@ impl Run<'_> {
     /// Observes the cluster once and prints the changes. Returns whether it has recovered.
     fn poll(&mut self) -> bool {
         // Observation can fail while a node is starting; the next poll retries.
-        let Ok(now) = (self.observe)(self.cluster) else { return false };
+        let Ok(now) = status::sample(self.cluster) else { return false };
         for line in timeline::changes(&self.last, &now) {
             self.note(&format!("  {line}"));
         }

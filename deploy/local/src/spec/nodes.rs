@@ -110,7 +110,6 @@ impl ClusterSpec {
         Ok((spec, node))
     }
 
-    /// The spec without a node.
     pub fn without_node(&self, node: &Node) -> Result<Self> {
         self.check_changeable()?;
         let nodes: Vec<Node> = self.nodes().into_iter().filter(|other| other != node).collect();

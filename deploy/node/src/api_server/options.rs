@@ -47,7 +47,6 @@ pub struct Options {
 pub enum Signing {
     /// This server signs tokens with a local key.
     Local {
-        /// The signing key.
         key: PathBuf,
         /// Additional verification keys.
         others: Vec<PathBuf>,

@@ -14,7 +14,6 @@ const PATH_BYTES_MAX: usize = 107;
 pub struct Endpoint(PathBuf);
 
 impl Endpoint {
-    /// Path of the socket.
     pub fn socket(&self) -> &Path {
         &self.0
     }

@@ -116,7 +116,6 @@ pub fn answer(wanted: StreamOptions, mut request: Request<RequestBody>, begin: B
     response
 }
 
-/// An upgraded connection.
 type Connection = TokioIo<Upgraded>;
 
 /// Queues received data; returns false if the receiver was dropped. Copies it into small chunks, because queues are bounded by

@@ -92,9 +92,6 @@ fn type_of(object: &Value, body: &[u8]) -> Result<(String, String), String> {
 }
 
 /// Prunes unknown fields and normalizes metadata. Returns `notes` followed by a warning for each unknown field.
-///
-/// # Errors
-/// The metadata or an embedded resource is malformed.
 pub fn clean(object: &mut Value, version: &Version, nulls: Nulls, mut notes: Vec<String>) -> Result<Vec<String>, String> {
     let mut unknown = Vec::new();
     if let Some(metadata) = object.get_mut("metadata") {

@@ -58,9 +58,6 @@ impl Served {
     }
 
     /// Decodes the body of a create or update.
-    ///
-    /// # Errors
-    /// See [`decode::decode`].
     pub fn decode(&self, body: &[u8], validation: FieldValidation) -> Result<Decoded, Status> {
         decode::decode(body, &self.api_version(), &self.definition.names.kind, self.version(), validation)
     }
@@ -114,17 +111,11 @@ impl Served {
     }
 
     /// Prunes unknown fields and returns a warning for each.
-    ///
-    /// # Errors
-    /// The metadata is malformed.
     pub fn prune(&self, object: &mut Value) -> Result<Vec<String>, Status> {
         decode::clean(object, self.version(), Nulls::Drop, Vec::new()).map_err(Status::bad_request)
     }
 
     /// Prunes and defaults an object after a mutation.
-    ///
-    /// # Errors
-    /// The metadata is malformed.
     pub fn clean(&self, object: &mut Value) -> Result<Vec<String>, Status> {
         let notes = self.prune(object)?;
         self.set_defaults(object);
@@ -132,9 +123,6 @@ impl Served {
     }
 
     /// Repairs, prunes and defaults a stored object, which may predate the current CRD.
-    ///
-    /// # Errors
-    /// The metadata is malformed.
     pub fn clean_stored(&self, object: &mut Value) -> Result<(), Status> {
         decode::repair_own_metadata(object);
         if self.prune(object).is_err() {
@@ -152,9 +140,6 @@ impl Served {
     }
 
     /// Prunes and defaults the result of a server-side apply. Disallowed nulls are kept, so that validation rejects them.
-    ///
-    /// # Errors
-    /// The metadata is malformed.
     pub fn clean_applied(&self, object: &mut Value) -> Result<(), Status> {
         decode::clean(object, self.version(), Nulls::Keep, Vec::new()).map_err(Status::bad_request)?;
         self.set_defaults(object);

@@ -13,9 +13,6 @@ const FINDINGS_MAX: usize = 100;
 const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
 
 /// Parses JSON. For a duplicate field the last value wins, and a warning in Kubernetes' format is returned.
-///
-/// # Errors
-/// The text is not valid JSON.
 pub(crate) fn parse(text: &[u8]) -> serde_json::Result<(Value, Vec<String>)> {
     let mut duplicates = Vec::new();
     let mut parser = serde_json::Deserializer::from_slice(text);

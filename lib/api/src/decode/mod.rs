@@ -98,9 +98,6 @@ pub fn decode(body: &[u8], expected: Expected<'_>, validation: FieldValidation) 
 }
 
 /// Decodes a body that was already parsed from another encoding.
-///
-/// # Errors
-/// See [`decode`].
 pub fn decode_object(object: Map<String, Value>, expected: Expected<'_>, validation: FieldValidation) -> Result<Decoded, Status> {
     into_decoded(walk_value(object.into(), expected.type_, Dialect::Json), expected, validation)
 }

@@ -40,9 +40,6 @@ impl Step<'_> {
 
 impl FieldSet {
     /// Parses `fieldsV1`, skipping path elements of unknown type.
-    ///
-    /// # Errors
-    /// The value is not a valid field set.
     pub fn decode(value: &Value) -> Result<Self, String> {
         match value {
             Value::Null => Ok(Self::default()),

@@ -144,9 +144,6 @@ impl Encoded {
     }
 
     /// Splices the revision into stored bytes. Non-canonical bytes are decoded and re-encoded first.
-    ///
-    /// # Errors
-    /// The bytes are not a JSON object.
     pub fn from_stored(stored: &[u8], resource_version: i64) -> Result<Self, ObjectError> {
         if u32::try_from(stored.len()).is_err() {
             return Err(ObjectError::TooLarge(stored.len()));

@@ -78,9 +78,6 @@ impl<'de> Deserialize<'de> for Labels {
 
 impl Header {
     /// Decodes the header and the fields at `paths` (see [`Parts`]) from an object's JSON.
-    ///
-    /// # Errors
-    /// The bytes are not JSON, or the metadata is malformed.
     pub fn decode(object: &[u8], paths: &[&str]) -> Result<(Self, Value), ObjectError> {
         let mut parts = Parts::Only(&[&["metadata.labels", "metadata.deletionTimestamp"], paths]).decode(object)?;
         let header = parts.get_mut("metadata").map(Value::take).map_or_else(|| Ok(Self::default()), Self::deserialize);

@@ -52,9 +52,6 @@ pub fn json_patch(object: &Value, body: &[u8]) -> Result<Value, JsonPatchError> 
 }
 
 /// Applies a JSON patch, or returns `None` if a `test` operation fails.
-///
-/// # Errors
-/// The patch fails for any other reason.
 pub fn json_patch_if_tests_hold(object: &Value, body: &[u8]) -> Result<Option<Value>, JsonPatchError> {
     match run(object, body) {
         Ok(patched) => Ok(Some(patched)),

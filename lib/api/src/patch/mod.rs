@@ -112,9 +112,6 @@ pub fn apply(
 }
 
 /// Normalizes the result of a server-side apply and drops the fields that its type does not store.
-///
-/// # Errors
-/// A value cannot be decoded, such as a malformed quantity.
 pub fn clean(object: Value, live: Option<&Value>, type_: &'static Type, config: &Value) -> Result<Value, Status> {
     let (object, findings) = walk_changes(object, live.unwrap_or(&Value::Null), type_, Dialect::Converter);
     match findings.error {

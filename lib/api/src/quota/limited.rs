@@ -37,9 +37,6 @@ pub enum Uncovered {
 }
 
 /// Checks that the namespace's quotas cover every limited resource and scope of a change.
-///
-/// # Errors
-/// Returns the resources or scopes that are not covered.
 pub fn check_covered(limited: &[Limited], change: &Change<'_>, quotas: &[Value], now: Timestamp) -> Result<(), Uncovered> {
     let Change { evaluator, object, old, .. } = *change;
     let usage = evaluator.usage(object, now);

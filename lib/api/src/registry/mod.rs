@@ -202,9 +202,6 @@ impl Resource {
     }
 
     /// Applies a patch to an object as it is served.
-    ///
-    /// # Errors
-    /// 400, 415 or 422.
     pub fn patch(
         &self,
         patch_type: PatchType,
@@ -220,9 +217,6 @@ impl Resource {
     }
 
     /// Prunes unknown fields from an object after an external mutation.
-    ///
-    /// # Errors
-    /// The object does not decode as this kind.
     pub fn clean(&self, object: &mut Value) -> Result<(), Status> {
         if let Some(served) = self.strategy.custom() {
             return served.clean(object).map(|_| ());

@@ -35,7 +35,6 @@ const BUILT_IN: [(&str, &str, Priority); 22] = [
     ("apiregistration.k8s.io", "v1", OF_REGISTRATION),
 ];
 
-/// The priority of a built-in group version.
 #[must_use]
 pub fn of_built_in(group: &str, version: &str) -> Option<Priority> {
     BUILT_IN.iter().find(|(known, own, _)| *known == group && *own == version).map(|(.., priority)| *priority)

@@ -41,7 +41,6 @@ impl Checked {
     }
 }
 
-/// Type-checks an expression.
 pub fn check(expression: &Expr, variables: &[(String, Type)], types: &dyn Types) -> Result<Checked, Vec<Issue>> {
     let mut checker = Checker { scope: variables.to_vec(), parts: Parts::new(), zeros: Zeros::new(), types, issues: Vec::new() };
     let type_ = closed(&checker.type_of(expression));

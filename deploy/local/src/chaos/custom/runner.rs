@@ -23,6 +23,7 @@ use crate::{
     paths::Paths,
     provision,
     spec::Node,
+    status,
 };
 
 const POLL: Duration = Duration::from_millis(100);
@@ -36,12 +37,6 @@ pub struct Options {
     pub cluster: String,
     /// Created if it does not exist. Earlier reports in it are overwritten.
     pub report_dir: PathBuf,
-    /// Samples the nodes and pods.
-    pub observe: fn(&str) -> Result<Observed>,
-    /// Whether `kontiki status` finds no problem.
-    pub is_healthy: fn(&str) -> Result<bool>,
-    /// The name of the Raft leader.
-    pub leader: fn(&str) -> Result<Option<String>>,
 }
 
 struct Runner<'a> {
@@ -113,8 +108,8 @@ impl Runner<'_> {
         let name = options.cluster.as_str();
         self.note(format_args!("cluster {name}, scenario {}", scenario.name));
         let before = self.wait(START_DEADLINE, || {
-            ensure!((options.is_healthy)(name)?, "cluster {name} is not healthy: see `kontiki status --name {name}`");
-            Some((options.observe)(name)?).filter(|observed| observed.api.is_some()).context("the API does not respond")
+            ensure!(status::is_healthy(name)?, "cluster {name} is not healthy: see `kontiki status --name {name}`");
+            Some(status::sample(name)?).filter(|observed| observed.api.is_some()).context("the API does not respond")
         })?;
         let mut endpoints = Vec::new();
         for (index, probe) in scenario.probes.iter().enumerate() {
@@ -140,7 +135,7 @@ impl Runner<'_> {
     fn victim(&self, fault: &Fault, repetition: usize) -> Result<Node> {
         let name = match &fault.target {
             Target::Node(name) => name.clone(),
-            Target::Leader => (self.options.leader)(&self.options.cluster)?.context("no server reports that it is the leader")?,
+            Target::Leader => status::leader(&self.options.cluster)?.context("no server reports that it is the leader")?,
             Target::Pod(selector) => {
                 let nodes = self.cluster.ready_pods(selector, None)?;
                 nodes[repetition % nodes.len()].clone()
@@ -206,8 +201,8 @@ impl Runner<'_> {
                 poll_pods();
                 // A failed check restarts the settling time.
                 let since = recovered_at.take();
-                let is_back = self.cluster.has_kubelet(victim)
-                    && timeline::has_recovered(before, &(self.options.observe)(&self.options.cluster)?);
+                let is_back =
+                    self.cluster.has_kubelet(victim) && timeline::has_recovered(before, &status::sample(&self.options.cluster)?);
                 recovered_at = is_back.then(|| since.unwrap_or_else(Instant::now));
                 let has_settled = recovered_at.is_some_and(|at| at.elapsed() >= self.scenario.settle);
                 ensure!(has_settled, "the cluster did not recover within {RECOVERY_DEADLINE:?}: see `kontiki status`");

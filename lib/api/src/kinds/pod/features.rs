@@ -6,7 +6,6 @@ use serde_json::Value;
 
 use crate::kinds::common::items;
 
-/// In-place resize of pod-level resources.
 pub const RESIZE_WHOLE: &str = "InPlacePodLevelResourcesVerticalScaling";
 /// In-place resize of non-sidecar init containers.
 pub const RESIZE_INIT: &str = "InPlacePodVerticalScalingInitContainers";
