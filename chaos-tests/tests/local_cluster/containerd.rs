@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{Records, Size, eventually, text},
+    cluster::{eventually, text},
     host::{DEADLINE, Host, TINY},
     kubectl::Kubectl,
     node,
