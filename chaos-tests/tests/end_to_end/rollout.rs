@@ -50,7 +50,7 @@ metadata: {name: steady, namespace: rollout}
 spec: {minAvailable: 2, selector: {matchLabels: {app: steady}}}
 "#;
 
-pub(super) fn run(kubectl: &Kubectl, arguments: &[&str]) -> Result<String> {
+fn run(kubectl: &Kubectl, arguments: &[&str]) -> Result<String> {
     kubectl.run(&[&["-n", NAMESPACE], arguments].concat())
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::Value;
 
-use super::{DEADLINE, Fixture, rollout::run};
+use super::{DEADLINE, Fixture};
 
 const NAMESPACE: &str = "workloads";
 /// All workloads in one manifest, so that they start in parallel.
@@ -15,6 +15,10 @@ const ALL: &str = include_str!("workloads.yaml");
 fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
     let text = kubectl.run(&[&["-n", NAMESPACE, "get", "-o", "json"], arguments].concat())?;
     serde_json::from_str(&text).context("parse what kubectl printed")
+}
+
+fn run(kubectl: &Kubectl, arguments: &[&str]) -> Result<String> {
+    kubectl.run(&[&["-n", NAMESPACE], arguments].concat())
 }
 
 fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
