@@ -42,6 +42,8 @@ pub struct Settings {
     pub anonymous: Anonymous,
     /// Whether nodes may join with bootstrap tokens, stored as Secrets in `kube-system`.
     pub bootstrap_tokens: bool,
+    /// Whether the controllers run in this process, which reserves their ServiceAccount names.
+    pub has_controllers: bool,
     /// Names of optional admission plugins to enable.
     pub plugins_on: Vec<String>,
     /// Names of admission plugins to disable.
@@ -99,6 +101,7 @@ impl Default for Settings {
             cipher_suites: Vec::new(),
             anonymous: Anonymous::Everywhere,
             bootstrap_tokens: false,
+            has_controllers: false,
             plugins_on: Vec::new(),
             plugins_off: Vec::new(),
             admission: admission::Configuration::default(),

@@ -21,27 +21,41 @@ use crate::{
 /// How long startup waits for all informer caches to sync. The wait is bounded because a single unreadable stored object fails
 /// every list of its kind.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+/// The default source of events.
+const COMPONENT: &str = "kube-controller-manager";
 
-/// State that all controllers share during one term of leadership. It gives access to no cache.
+/// A controller's client, and the state that all controllers share during one term of leadership. It gives access to no cache.
 ///
 /// It is also the context of a controller that reads no shared cache, and of helpers that only call the API.
 pub struct BaseContext {
-    /// The controller manager's configuration. Its client is valid only during the current leadership term.
+    /// The controller manager's configuration. Its client is this controller's, and valid only during this term.
     pub options: Options,
     pub recorder: Recorder,
     /// Notifies subscribers of deleted objects.
-    pub deletions: Deletions,
+    pub deletions: Arc<Deletions>,
     /// Pods that were created but are not in the cache yet.
-    pub expectations: Expectations,
+    pub expectations: Arc<Expectations>,
     /// The shared informers; [`Dependencies`] hands out their caches.
-    pub informers: Informers,
+    pub informers: Arc<Informers>,
 }
 
 impl BaseContext {
     fn new(options: Options, cancel: &CancellationToken) -> Self {
-        let recorder = Recorder::start(options.client.clone(), "kube-controller-manager", "", cancel.clone());
-        let informers = Informers::new(&options.client);
-        Self { options, recorder, deletions: Deletions::default(), expectations: Expectations::default(), informers }
+        let recorder = Recorder::start(options.client.clone(), COMPONENT, "", cancel.clone());
+        let informers = Arc::new(Informers::new(&options.client));
+        Self { options, recorder, deletions: Arc::default(), expectations: Arc::default(), informers }
+    }
+
+    /// Returns a context with the same shared state, whose requests and events are those of the controller `name`.
+    fn for_controller(&self, name: &'static str, cancel: &CancellationToken) -> Self {
+        let client = self.client().for_controller(name);
+        Self {
+            recorder: Recorder::start(client.clone(), COMPONENT, "", cancel.clone()),
+            options: Options { client, ..self.options.clone() },
+            deletions: Arc::clone(&self.deletions),
+            expectations: Arc::clone(&self.expectations),
+            informers: Arc::clone(&self.informers),
+        }
     }
 
     pub fn client(&self) -> &Client {
@@ -119,6 +133,12 @@ impl Controller {
                 }
             })
         }))
+    }
+
+    /// Makes the controller send its requests under the identity `name`. The shared informers keep the controller manager's.
+    pub fn named(self, name: &'static str) -> Self {
+        let prepare = self.0;
+        Self(Box::new(move |base, cancel| prepare(&Arc::new(base.for_controller(name, &cancel)), cancel)))
     }
 }
 

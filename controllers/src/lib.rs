@@ -1,8 +1,9 @@
 //! The controller manager: the controllers that move the cluster's actual state towards its desired state.
 //!
-//! The controllers read shared informer caches and, with the controller manager's identity, create, update and delete objects
+//! The controllers read shared informer caches and, each under its own identity, create, update and delete objects
 //! and record events through the API. Each is a pure function that plans from the observed state and a loop that applies the
 //! plan. To add one, declare the kinds that it reads with `context!` (`context.rs`) and list its `start` function in `all.rs`.
+//! Every request that it sends needs a rule in its role: see `apiserver/src/auth/controllers/roles.txt`.
 //!
 //! Invariant: only the holder of the `kube-controller-manager` Lease acts.
 
@@ -66,10 +67,12 @@ use futures::future::BoxFuture;
 use kontiki_client::{Client, leader};
 use tokio_util::sync::CancellationToken;
 
+pub use self::all::names;
+
 /// Configuration of the controller manager.
 #[derive(Clone)]
 pub struct Options {
-    /// Authenticated as `system:kube-controller-manager`.
+    /// Authenticated as `system:kube-controller-manager`. Each controller derives its own with [`Client::for_controller`].
     pub client: Client,
     /// Unique holder identity for leader election.
     pub identity: String,

@@ -20,6 +20,8 @@ context!(Context reads service_accounts, config_maps, namespaces);
 const ACCOUNT: &str = "default";
 /// Name of the ConfigMap that holds the CA certificate in each namespace.
 pub const ROOT_CA: &str = "kube-root-ca.crt";
+/// The identity that writes that ConfigMap.
+pub(crate) const ROOT_CA_PUBLISHER: &str = "root-ca-cert-publisher";
 const KEY: &str = "ca.crt";
 
 /// A ConfigMap of which only the CA certificate is decoded.
@@ -70,7 +72,7 @@ async fn create_service_account(context: &Context, namespace: &str) -> Result<()
 }
 
 async fn publish_root_ca(context: &Context, name: &str) -> Result<(), Error> {
-    let client = context.client();
+    let client = context.client().for_controller(ROOT_CA_PUBLISHER);
     let certificate = &context.options.root_ca;
     match context.config_maps.get(name, ROOT_CA) {
         Some(found) if found.data.certificate == *certificate => {}

@@ -17,13 +17,17 @@ use super::{
 };
 use crate::{
     audit::{Entry, Level},
-    auth::UserInfo,
+    auth::{UserInfo, controllers},
     call::Call,
     metrics::admission::{Phase, Times},
     request::RequestInfo,
     storage::Condition,
     warnings::Warnings,
 };
+
+/// The plugins that reject a request because its user lacks a permission.
+const AUTHORIZING_PLUGINS: [&str; 5] =
+    ["CertificateApproval", "CertificateSigning", "OwnerReferencesPermissionEnforcement", "ResourceClaimStatus", "RoleGrants"];
 
 /// The operation under admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -346,6 +350,11 @@ impl Chain {
                 Invocation::Validate(object) => plugin.validate(&self.context, request, object, old).await,
             };
             times.observe(invocation.phase(), request.operation, answer.is_err(), began);
+            if let Err(status) = &answer
+                && AUTHORIZING_PLUGINS.contains(&plugin.name())
+            {
+                controllers::log_denial(request.user, status);
+            }
             answer?;
         }
         Ok(())

@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::{
     FrontProxy, Objects, Peer, UserInfo, bootstrap_token, bound,
     claims::Claims,
+    controllers,
     front_proxy::UserHeaders,
     keys::Keys,
     legacy::{self, LegacyClaims},
@@ -90,6 +91,8 @@ pub struct Authenticator {
     anonymous: Anonymous,
     /// Whether bootstrap tokens are accepted.
     bootstrap_tokens: bool,
+    /// Whether the controllers run in this process.
+    has_controllers: bool,
     /// Extended lifetime of auto-mounted pod tokens, which kubelets renew hourly; `None` if extension is disabled.
     extended_token_life: Option<Duration>,
     /// Static tokens.
@@ -115,6 +118,7 @@ impl Authenticator {
             front_proxy: None,
             anonymous: Anonymous::Everywhere,
             bootstrap_tokens: false,
+            has_controllers: false,
             extended_token_life: None,
             token_file: TokenFile::default(),
             openid: None,
@@ -140,6 +144,7 @@ impl Authenticator {
     #[must_use]
     pub fn with(mut self, settings: &Settings) -> Self {
         (self.anonymous, self.bootstrap_tokens) = (settings.anonymous.clone(), settings.bootstrap_tokens);
+        self.has_controllers = settings.has_controllers;
         self.extended_token_life = settings.extended_token_life;
         self.former_issuers.clone_from(&settings.former_issuers);
         if settings.audiences.is_empty() {
@@ -180,6 +185,11 @@ impl Authenticator {
     #[must_use]
     pub fn audiences(&self) -> &[String] {
         &self.audiences
+    }
+
+    /// Whether only an in-process controller may have this user name.
+    pub(crate) fn is_reserved(&self, user: &str) -> bool {
+        controllers::is_reserved(user, self.has_controllers)
     }
 
     /// The lookup for objects that tokens are bound to.
@@ -265,6 +275,9 @@ impl Authenticator {
         let Some(claims) = claims else { return self.legacy_token(token, audiences, now).await };
         let issuer = self.former_issuers.iter().find(|former| **former == claims.iss).unwrap_or(&self.issuer);
         claims.check(issuer, audiences, now).map_err(TokenError::invalid)?;
+        if self.is_reserved(&claims.sub) {
+            return Err(TokenError::invalid(controllers::RESERVED));
+        }
         let stands = bound::check(&claims.bound, self.objects(), now).await.map_err(TokenError::unknown)?;
         if !stands {
             return Err(TokenError::invalid(INVALIDATED));
@@ -291,6 +304,10 @@ impl Authenticator {
         let claims = self.keys.verify_legacy(token).ok_or(TokenError::invalid("invalid bearer token"))?;
         if !audiences.iter().any(|audience| self.audiences.contains(audience)) {
             return Err(TokenError::invalid("token audiences do not match"));
+        }
+        // kube-controller-manager uses no token Secrets, so a server without controllers refuses these too.
+        if controllers::is_reserved(&claims.subject(), true) {
+            return Err(TokenError::invalid(controllers::RESERVED));
         }
         let (secret, account) = self.legacy_token_objects(&claims, token).await?;
         let usage = legacy::used(&secret, &account, now);

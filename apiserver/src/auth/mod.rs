@@ -12,6 +12,7 @@ mod bootstrap_token;
 pub mod bound;
 pub mod certificate;
 pub mod claims;
+pub mod controllers;
 pub mod front_proxy;
 pub mod impersonation;
 pub mod keys;

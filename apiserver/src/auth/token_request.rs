@@ -19,7 +19,7 @@ use uuid::Uuid;
 use super::{
     Authenticator,
     claims::{Bound, Claims, Reference},
-    user,
+    controllers, user,
 };
 
 /// Audit annotation with the credential ID of the issued token.
@@ -87,6 +87,9 @@ pub async fn answer(
     mut request: Value,
     now: Timestamp,
 ) -> Result<(Value, String), Status> {
+    if authenticator.is_reserved(&user::service_account_name(namespace, name)) {
+        return Err(Status::forbidden("", "serviceaccounts", name, controllers::RESERVED));
+    }
     complete(authenticator, name, &mut request);
     let spec = Spec::deserialize(&request["spec"]).map_err(|error| Status::bad_request(error.to_string()))?;
     let seconds = spec.expiration_seconds;

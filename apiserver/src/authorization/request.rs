@@ -5,7 +5,7 @@ use kontiki_api::status::Status;
 use super::{Attributes, Decision, Failure};
 use crate::{
     auth::{
-        UserInfo,
+        UserInfo, controllers,
         impersonation::{Impersonation, Mode},
     },
     service::{ApiServer, Call},
@@ -22,7 +22,7 @@ impl ApiServer {
         if let Some(entry) = &call.entry {
             entry.decided(&decision);
         }
-        decision.or_refusal(&call.user, &attributes)
+        decision.or_refusal(&call.user, &attributes).inspect_err(|status| controllers::log_denial(&call.user, status))
     }
 
     /// Requires `create` on the subresource to connect to a pod. A WebSocket upgrade is a GET, and read access must not allow
@@ -55,6 +55,9 @@ impl ApiServer {
         request: &Attributes,
     ) -> Result<Mode, Status> {
         let mut ways = other.candidate_modes(user, request);
+        if let Some(mode) = ways.iter().find(|mode| self.authenticator.is_reserved(&mode.user.name)) {
+            return Err(Status::forbidden("", "users", &mode.user.name, controllers::RESERVED));
+        }
         let may = |need: &Attributes| self.access.chain.allow_at_once(&self.access.authorizer, user, need);
         if let Some(open) = ways.iter().position(|way| way.flaw.is_none() && way.needs.iter().all(may)) {
             return Ok(ways.swap_remove(open));

@@ -7,7 +7,7 @@
 mod endpoints;
 mod identity;
 mod restore;
-mod roles;
+pub(crate) mod roles;
 mod vertical_autoscaler;
 
 use std::{sync::Arc, time::Duration};
@@ -174,6 +174,7 @@ fn steps(options: &Options) -> [Vec<(ResourceKey, Value)>; 2] {
         (NAMESPACES, object)
     };
     let mut objects = roles::all();
+    objects.extend(roles::of_controllers());
     objects.push(service_cidr(networks));
     // DNS uses the tenth address, which a very small range does not have.
     let has_room = |(_, service): &(ResourceKey, Value)| {

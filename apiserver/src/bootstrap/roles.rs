@@ -8,7 +8,7 @@ use kontiki_api::{
 use serde_json::{Map, Value, json};
 
 const TABLE: &str = include_str!("roles-1.36.txt");
-/// Kontiki-specific roles: all controllers share one identity; each node runs its own proxy, DNS server and network policy
+/// Kontiki-specific roles: standalone controllers share a user; each node runs its own proxy, DNS server and network policy
 /// enforcement; and the metrics API is built in and readable with the `view` role.
 const OWN: &str = "\
 role kontiki:controller-manager
@@ -36,6 +36,11 @@ const AGGREGATE: &str = "rbac.authorization.k8s.io/aggregate-to-";
 /// Every role and binding, roles first.
 pub fn all() -> Vec<(ResourceKey, Value)> {
     parse(TABLE.lines().chain(OWN.lines()))
+}
+
+/// The roles and bindings that the in-process controllers need in addition to [`all`].
+pub fn of_controllers() -> Vec<(ResourceKey, Value)> {
+    parse(crate::auth::controllers::role_table().iter().map(String::as_str))
 }
 
 /// The roles and bindings of a table, roles first.

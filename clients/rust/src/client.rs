@@ -15,7 +15,7 @@ use crate::{
     metrics,
     params::{DeleteOptions, List, ListParams, Patch},
     retry,
-    transport::{ResponseBody, Transport},
+    transport::{ControllerName, ResponseBody, Transport},
     watch::{WatchParams, WatchStream},
 };
 
@@ -35,18 +35,26 @@ const RETRIES_MAX: u32 = 10;
 pub struct Client {
     transport: Arc<dyn Transport>,
     user_agent: Arc<str>,
+    controller: Option<ControllerName>,
 }
 
 impl Client {
     /// Creates a client that sends `user_agent` as its `User-Agent` header.
     #[must_use]
     pub fn new(transport: Arc<dyn Transport>, user_agent: &str) -> Self {
-        Self { transport, user_agent: user_agent.into() }
+        Self { transport, user_agent: user_agent.into(), controller: None }
+    }
+
+    /// Returns a copy of this client whose requests carry a [`ControllerName`]. It shares the transport, and with it the fencing
+    /// of leader election.
+    #[must_use]
+    pub fn for_controller(&self, name: &'static str) -> Self {
+        Self { controller: Some(ControllerName(name)), ..self.clone() }
     }
 
     /// Returns a copy of this client with its transport wrapped by `transport`.
     pub(crate) fn over(&self, transport: impl FnOnce(Arc<dyn Transport>) -> Arc<dyn Transport>) -> Self {
-        Self { transport: transport(Arc::clone(&self.transport)), user_agent: Arc::clone(&self.user_agent) }
+        Self { transport: transport(Arc::clone(&self.transport)), ..self.clone() }
     }
 
     /// A client with its own connections to one or more API servers.
@@ -230,6 +238,9 @@ impl Client {
             .header(header::ACCEPT, JSON);
         if !content_type.is_empty() {
             request = request.header(header::CONTENT_TYPE, content_type);
+        }
+        if let Some(controller) = self.controller {
+            request = request.extension(controller);
         }
         let request = request.body(body).map_err(|error| Error::Encode { path: path.to_owned(), message: error.to_string() })?;
         self.transport.send(request).await

@@ -32,11 +32,13 @@ pub use self::{
 /// Name of the Lease and event source. It matches the upstream cluster autoscaler's, so the two are never active at the same
 /// time.
 const COMPONENT: &str = "cluster-autoscaler";
+/// Name of the autoscaler's identity and role.
+pub const CONTROLLER: &str = "kontiki-cluster-autoscaler";
 
 /// Configuration of the autoscaler.
 #[derive(Clone)]
 pub struct Options {
-    /// A client with all permissions.
+    /// A client with the permissions of [`CONTROLLER`].
     pub client: Client,
     /// Leader-election identity; unique for each start of the process.
     pub identity: String,

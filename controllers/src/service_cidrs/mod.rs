@@ -106,17 +106,18 @@ fn left(passed: SignedDuration) -> Option<Duration> {
     GRACE.checked_sub(passed).filter(|left| !left.is_zero())
 }
 
-/// Starts the controller and the repair loop.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("service_cidrs");
     run::enqueue_changed(&context.service_cidrs, &queue);
-    let (tended, repaired) = (run::controller(context, &queue, "service_cidrs", cancel.clone(), reconcile), Arc::clone(context));
+    run::controller(context, &queue, "service_cidrs", cancel, reconcile)
+}
+
+/// Starts the loop that repairs IPAddresses.
+pub fn start_repair(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    let context = Arc::clone(context);
     Box::pin(async move {
-        tokio::select! {
-            () = tended => {}
-            () = repair::run(repaired) => {}
-            () = cancel.cancelled() => {}
-        }
+        cancel.run_until_cancelled(repair::run(context)).await;
     })
 }
 

@@ -6,21 +6,33 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use kontiki_apiserver::{auth::UserInfo, service::Handle};
+use kontiki_apiserver::{
+    auth::{UserInfo, controllers},
+    service::Handle,
+};
 use kontiki_client::{
     Client, Error,
-    transport::{ResponseBody, Transport},
+    transport::{ControllerName, ResponseBody, Transport},
 };
 
 struct InProcess {
     server: Handle,
+    /// The user of requests that name no controller.
     user: Arc<UserInfo>,
 }
 
 #[async_trait]
 impl Transport for InProcess {
     async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
-        Ok(self.server.call(Arc::clone(&self.user), request).await)
+        let user = match request.extensions().get::<ControllerName>().copied() {
+            None => Arc::clone(&self.user),
+            Some(ControllerName(name)) => controllers::user(name).ok_or_else(|| Error::Transport {
+                method: request.method().to_string(),
+                path: request.uri().path().to_owned(),
+                message: format!("controller request denied: {name} has no role"),
+            })?,
+        };
+        Ok(self.server.call(user, request).await)
     }
 }
 
@@ -39,4 +51,17 @@ pub fn in_process(server: &Handle, user: &str) -> Client {
 pub fn in_process_admin(server: &Handle) -> Client {
     let user = UserInfo::authenticated("system:kontiki", vec!["system:masters".to_owned()]).into();
     Client::new(Arc::new(InProcess { server: server.clone(), user }), &user_agent("kontiki"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_controller_has_an_identity() {
+        for name in kontiki_controllers::names().into_iter().chain([kontiki_autoscaler::CONTROLLER]) {
+            assert!(controllers::user(name).is_some(), "add {name} to apiserver/src/auth/controllers/roles.txt");
+        }
+        assert!(controllers::user("default").is_none());
+    }
 }

@@ -43,7 +43,8 @@ pub enum ProviderConfig {
 }
 
 pub(super) fn run(running: &Arc<Running>, options: &Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-    let (client, enrollment) = (running.client.clone(), Arc::new(Tokens(Arc::clone(running))));
+    let client = running.client.for_controller(kontiki_autoscaler::CONTROLLER);
+    let enrollment = Arc::new(Tokens(Arc::clone(running)));
     let provider: Arc<dyn Provider> = match &options.provider {
         ProviderConfig::Local(socket) => Arc::new(LocalProvider { socket: socket.clone(), tokens: enrollment }),
         ProviderConfig::Command(config) => Arc::new(CommandProvider::new(config.clone(), enrollment)),

@@ -76,6 +76,7 @@ pub struct Prepared {
 
 pub fn prepare(options: Options) -> Result<Prepared> {
     let Options { store, mut api_server, controllers, root_ca, has_scheduler } = options;
+    api_server.settings.has_controllers = controllers.is_some();
     let components = Components::prepare(&api_server.name, controllers, &root_ca, has_scheduler)?;
     api_server.listen.components.extend(components.metrics_endpoints(api_server.advertise.ip()));
     Ok(Prepared { store, api_server: api_server.prepare()?, components })
