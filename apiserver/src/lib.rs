@@ -33,6 +33,7 @@ pub mod negotiate;
 pub mod openapi;
 pub mod outbound;
 pub mod policy;
+mod policy_peers;
 pub mod pretty;
 pub mod proxy;
 #[cfg(test)]

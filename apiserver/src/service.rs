@@ -39,6 +39,7 @@ use crate::{
     handlers::{health::CheckCounts, watch::limit::Watches},
     metrics::{Requests, objects::Objects},
     outbound::loopback::Loopback,
+    policy_peers::ListedViews,
     request::RequestInfo,
     resource_metrics,
     response::Body,
@@ -107,6 +108,7 @@ pub struct ApiServer {
     /// Request metrics.
     pub counters: Requests,
     pub(crate) gate: Arc<Dispatcher>,
+    pub(crate) listed_views: ListedViews,
     /// Cancelled once the cluster's bootstrap objects exist.
     bootstrapped: CancellationToken,
     extra_routes: OnceLock<Arc<dyn ExtraRoutes>>,
@@ -180,6 +182,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
             health_checks: CheckCounts::default(),
             counters,
             gate,
+            listed_views: ListedViews::default(),
             bootstrapped: CancellationToken::new(),
             extra_routes: OnceLock::new(),
         }

@@ -12,11 +12,11 @@ use kontiki_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::{exists, send};
+use super::{exists, node_grant, send};
 use crate::service::Handle;
 
 /// Prefix of the per-server keys, the same as in kube-apiserver.
-const PREFIX: &str = "/registry/masterleases/";
+pub(super) const PREFIX: &str = "/registry/masterleases/";
 /// Lease TTL, after which an unresponsive server is removed from the endpoints.
 const LEASE_SECONDS: i64 = 15;
 /// Interval of lease renewal and reconciliation.
@@ -35,6 +35,9 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     loop {
         if let Err(error) = reconcile(&handle, &mut lease).await {
             tracing::debug!(error, "cannot reconcile the endpoints of the kubernetes Service");
+        }
+        if let Some(Err(error)) = cancel.run_until_cancelled(node_grant::reconcile(&handle)).await {
+            tracing::debug!(error, "cannot reconcile the nodes' permission to list all pods");
         }
         tokio::select! {
             () = tokio::time::sleep(PERIOD.mul_f64(rand::random_range(0.9..1.1))) => {}
@@ -90,8 +93,9 @@ async fn servers(handle: &Handle) -> Result<Vec<IpAddr>, String> {
 }
 
 /// The value of a server's key. A kube-apiserver that shares the store expects an Endpoints object.
-fn record(address: IpAddr) -> Value {
-    json!({ "kind": "Endpoints", "apiVersion": "v1", "metadata": {}, "subsets": [{ "addresses": [{ "ip": address }] }] })
+pub(super) fn record(address: IpAddr) -> Value {
+    let metadata = json!({ "annotations": { (node_grant::CAPABILITY): "true" } });
+    json!({ "kind": "Endpoints", "apiVersion": "v1", "metadata": metadata, "subsets": [{ "addresses": [{ "ip": address }] }] })
 }
 
 fn slice(servers: &[IpAddr], port: u16) -> Value {

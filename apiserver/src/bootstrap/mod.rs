@@ -6,6 +6,7 @@
 
 mod endpoints;
 mod identity;
+pub(crate) mod node_grant;
 mod restore;
 pub(crate) mod roles;
 mod vertical_autoscaler;

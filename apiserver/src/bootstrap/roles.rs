@@ -17,7 +17,7 @@ role kontiki:controller-manager
   certificates.k8s.io | signers | approve sign | kubernetes.io/*
 role kontiki:network-policies
   networking.k8s.io | networkpolicies | list watch
-  core | namespaces pods | list watch
+  core | namespaces pods/policy-peers | list watch
 role kontiki:metrics-reader part-of:admin part-of:edit part-of:view
   metrics.k8s.io | nodes pods | get list watch
 role kube-system/kontiki:cluster-dns
@@ -158,7 +158,7 @@ pub fn split(missing: &Value, whole: &Value) -> Option<Value> {
 }
 
 /// Whether autoupdate is disabled on a role or binding.
-fn is_taken_over(found: &Value) -> bool {
+pub(super) fn is_taken_over(found: &Value) -> bool {
     found.at("/metadata/annotations/rbac.authorization.kubernetes.io~1autoupdate").is_some_and(|update| update == "false")
 }
 

@@ -17,7 +17,7 @@ use kontiki_api::{
 };
 use parking_lot::Mutex;
 
-use super::versions::Versions;
+use super::{policy_pod::PolicyPod, versions::Versions};
 use crate::encryption::Encryption;
 
 /// A cache entry. There may be hundreds of thousands, so it avoids duplicating data held in its bytes or its key.
@@ -46,6 +46,7 @@ struct Forms {
     /// The protobuf `PartialObjectMetadata` message.
     partial: OnceLock<Option<Bytes>>,
     uid: OnceLock<Box<str>>,
+    policy_pod: OnceLock<Option<Arc<PolicyPod>>>,
     /// The most recently rendered table row.
     row: Mutex<Option<Arc<Row>>>,
     versions: Versions,
@@ -89,6 +90,12 @@ impl CachedObject {
     #[must_use]
     pub fn partial_message(&self) -> Option<Bytes> {
         self.forms().partial.get_or_init(|| protobuf::partial_message(&self.encoded.metadata())).clone()
+    }
+
+    /// The projection of a pod for NetworkPolicies, shared by all nodes that receive it.
+    #[must_use]
+    pub fn policy_pod(&self) -> Option<&Arc<PolicyPod>> {
+        self.forms().policy_pod.get_or_init(|| PolicyPod::of(self).map(Arc::new)).as_ref()
     }
 
     /// The object's table row, cached until it becomes stale.

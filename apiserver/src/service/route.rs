@@ -20,7 +20,7 @@ use crate::{
     authorization::reviews,
     flowcontrol,
     handlers::{binding, body, component_status, delete, encode, paths, read, scale, watch, write},
-    limits, negotiate, pretty, proxy,
+    limits, negotiate, policy_peers, pretty, proxy,
     response::{self, Body},
 };
 
@@ -147,6 +147,11 @@ impl ApiServer {
             && let Some(routes) = self.extra_routes.get()
         {
             return Box::pin(self.extra_route(routes.as_ref(), call)).await;
+        }
+        if let Some(node) = policy_peers::requesting_node(call)
+            && Box::pin(policy_peers::is_limited_to_view(self, call)).await
+        {
+            return Box::pin(policy_peers::respond(self, call, node)).await;
         }
         self.authorize_call(call).await?;
         self.receive(call).await?;

@@ -1,8 +1,11 @@
 //! Enforces NetworkPolicies on the ingress and egress traffic of this node's pods.
 //!
-//! Watches NetworkPolicies and, while at least one exists, all pods and namespaces. Policies have their own nftables tables, one
-//! per IP family that pods use, so a rule that the kernel rejects does not affect Services. A pod change recomputes only the
-//! affected rules. Connections that exist when a policy is created stay open.
+//! Watches NetworkPolicies and, while at least one exists, namespaces and pods. The API server limits a node's watch of pods to
+//! its own pods and the peers of their policies (`apiserver/src/policy_peers`). Rules only allow peers, so a peer that has not
+//! arrived yet is denied.
+//!
+//! Policies have their own nftables tables, one per IP family that pods use, so a rule that the kernel rejects does not affect
+//! Services. A pod change recomputes only the affected rules. Connections that exist when a policy is created stay open.
 //! Invariant: the containers of a pod that a policy selects do not start until the pod's rules are in the kernel.
 
 mod cache;

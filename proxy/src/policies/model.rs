@@ -1,4 +1,5 @@
-//! Projections of NetworkPolicies, pods and namespaces: the fields that policy enforcement reads.
+//! Projections of NetworkPolicies, pods and namespaces: the fields that policy enforcement reads. A node receives only the pod
+//! fields that `apiserver/src/cache/policy_pod.rs` projects.
 
 use std::{
     collections::BTreeMap,
