@@ -15,6 +15,9 @@ use super::{
     zstd::Frames,
 };
 
+/// An xz header can request a dictionary of 4 GiB. `xz -9` uses 64 MiB.
+const XZ_MEMORY_KIB_MAX: u32 = 512 << 10;
+
 /// Reads the first tar block of a stream, or all of a shorter stream.
 pub fn head(source: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
@@ -32,7 +35,7 @@ pub fn decompress<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn Read + '
         [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(source)),
         // A regular or skippable Zstandard frame.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Box::new(Frames::new(source)),
-        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Box::new(lzma_rust2::XzReader::new(source, true)),
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Box::new(lzma_rust2::XzReader::new_mem_limit(source, true, XZ_MEMORY_KIB_MAX)),
         // bzip2 is unsupported because `deny.toml` does not allow the licence of its maintained decoder.
         [b'B', b'Z', b'h', b'1'..=b'9', ..] => {
             return Err(invalid("bzip2 is not supported: decompress the file with bunzip2 first"));

@@ -119,6 +119,10 @@ pub fn unpack(tar: impl Read, target: &Path) -> io::Result<Unpacked> {
         if kind != EntryType::XGlobalHeader {
             writer.add(&path, kind, &mut entry, &records).map_err(at(&path))?;
         }
+        // Holes take no space in the archive, so discarding them could take forever.
+        if kind == EntryType::GNUSparse && entry.read(&mut [0])? > 0 {
+            return Err(invalid(format!("{}: unexpected sparse contents", path.display())));
+        }
         io::copy(&mut entry, &mut io::sink())?;
         headers.replace(Some(Vec::new()));
     }
@@ -165,7 +169,7 @@ impl Writer {
             }
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
                 self.remove(&path)?;
-                self.size += entry.size();
+                self.size = self.size.saturating_add(entry.size());
                 records.write_contents(entry, &mut File::create_new(&file)?)?;
             }
             EntryType::Fifo => {

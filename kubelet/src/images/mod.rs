@@ -8,6 +8,8 @@
 
 pub mod access;
 mod archive;
+#[cfg(test)]
+mod bad_input;
 mod compression;
 mod config;
 mod digest;

@@ -55,6 +55,10 @@ pub fn resolve_with(path: &Path, read_link: impl Fn(&Path) -> Option<PathBuf>) -
             continue;
         }
         resolved.push(name);
+        // No longer path can exist, and each step takes time proportional to the length.
+        if resolved.as_os_str().len() > nix::libc::PATH_MAX as usize {
+            return Err(invalid("the path is too long"));
+        }
         let Some(target) = read_link(&resolved) else { continue };
         links += 1;
         if links > LINKS_MAX {

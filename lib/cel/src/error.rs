@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+/// Limit on reported issues, each of which repeats its source line.
+const ISSUES_MAX: usize = 100;
+
 /// A compile error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issue {
@@ -22,6 +25,7 @@ impl Issues {
     #[must_use]
     pub fn new(source: &str, mut issues: Vec<Issue>) -> Self {
         issues.sort_by_key(|issue| issue.at);
+        issues.truncate(ISSUES_MAX);
         Self { text: source.to_owned(), issues }
     }
 }

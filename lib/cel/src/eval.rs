@@ -4,6 +4,7 @@
 //! to a [`Budget`].
 
 mod accumulator;
+mod expansion;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,6 +20,7 @@ use crate::{
     value::{Key, Value},
 };
 use accumulator::Accumulator;
+use expansion::bounded;
 
 type Result = std::result::Result<Value, EvalError>;
 
@@ -133,7 +135,7 @@ impl Evaluation<'_> {
             values.extend(self.element(item, *optional)?);
         }
         self.budget.spend(10)?;
-        Ok(Value::list(values))
+        bounded(Value::list(values), self.budget)
     }
 
     fn map(&mut self, entries: &[(Expr, Expr, bool)]) -> Result {
@@ -148,7 +150,7 @@ impl Evaluation<'_> {
             };
         }
         self.budget.spend(30)?;
-        Ok(Value::map(values))
+        bounded(Value::map(values), self.budget)
     }
 
     fn object(&mut self, fields: &[(String, Expr, bool)]) -> Result {
@@ -159,7 +161,7 @@ impl Evaluation<'_> {
             }
         }
         self.budget.spend(40)?;
-        Ok(Value::map(values))
+        bounded(Value::map(values), self.budget)
     }
 
     fn bind(&mut self, name: &String, value: &Expr, body: &Expr) -> Result {
@@ -172,7 +174,7 @@ impl Evaluation<'_> {
             Value::Optional(None) => Ok(Value::Optional(None)),
             Value::Optional(Some(value)) => {
                 let made = self.scoped(&[(name, *value)], body)?;
-                Ok(if flat { made } else { Value::some(made) })
+                bounded(if flat { made } else { Value::some(made) }, self.budget)
             }
             _ => Err(EvalError::no_such_overload()),
         }
@@ -319,7 +321,7 @@ impl Evaluation<'_> {
             "_>=_" => Ok(Value::Bool(order()?.is_ge())),
             "_+_" => {
                 self.budget.spend((left.size() + right.size()) / 10)?;
-                operators::add(left, right)
+                bounded(operators::add(left, right)?, self.budget)
             }
             "_-_" => operators::subtract(left, right),
             "_*_" => operators::multiply(left, right),
@@ -384,6 +386,6 @@ impl Evaluation<'_> {
                 break;
             }
         }
-        accumulator.finish()
+        bounded(accumulator.finish()?, self.budget)
     }
 }

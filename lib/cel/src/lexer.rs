@@ -174,20 +174,21 @@ impl<'a> Lexer<'a> {
 
     fn string(&mut self, prefix: usize, raw: bool, bytes: bool) -> Result<Token, Issue> {
         let at = self.at;
-        let unterminated = Issue { at, message: format!("Syntax error: token recognition error at: '{}'", self.rest()) };
+        let literal = self.rest();
+        let unterminated = || Issue { at, message: format!("Syntax error: token recognition error at: '{literal}'") };
         self.at += prefix;
         let rest = self.rest();
         let quote = ["\"\"\"", "'''", "\"", "'"].into_iter().find(|quote| rest.starts_with(quote)).unwrap_or("\"");
         let mut letters = rest[quote.len()..].char_indices();
         let mut plain: Vec<u8> = Vec::new();
         loop {
-            let Some((offset, letter)) = letters.next() else { return Err(unterminated) };
+            let Some((offset, letter)) = letters.next() else { return Err(unterminated()) };
             if rest[quote.len() + offset..].starts_with(quote) {
                 self.at += quote.len() + offset + quote.len();
                 break;
             }
             if letter == '\n' && quote.len() == 1 {
-                return Err(unterminated);
+                return Err(unterminated());
             }
             if letter != '\\' || raw {
                 push(&mut plain, letter);

@@ -11,6 +11,8 @@
 //! Start at [`Program`].
 
 mod ast;
+#[cfg(test)]
+mod bad_input;
 mod check;
 mod cost;
 mod error;

@@ -157,3 +157,11 @@ pub fn contains(item: &Value, container: &Value) -> Result {
         _ => Err(EvalError::no_such_overload()),
     }
 }
+
+/// A total order of comparable values, without which sorting may panic. [`compare`] is none: two different integers can both
+/// equal the same double.
+#[must_use]
+pub fn sort_order(left: &Value, right: &Value) -> Ordering {
+    let is_double = |value: &Value| matches!(value, Value::Double(_));
+    compare(left, right).unwrap_or(Ordering::Equal).then(is_double(left).cmp(&is_double(right)))
+}

@@ -286,6 +286,8 @@ impl Parser {
     fn primary(&mut self) -> Result<Expr, Issue> {
         let at = self.at();
         match self.take() {
+            // The lexer's token for 2^63, which is valid only after a minus sign.
+            Token::Literal(Value::Int(i64::MIN)) => Err(Issue { at, message: "invalid int literal".to_owned() }),
             Token::Literal(value) => Expr::new(at, Kind::Literal(value)),
             Token::Sign(open @ ("[" | "[?")) => self.list(at, open == "[?"),
             Token::Sign("{") => self.map(at),

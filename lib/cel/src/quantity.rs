@@ -47,14 +47,14 @@ impl Quantity {
             return None;
         }
         let mantissa: i128 = format!("{whole}{fraction}").parse().ok()?;
-        let shift = i32::try_from(SCALE).ok()? + exponent - i32::try_from(fraction.len()).ok()?;
+        let shift = (i32::try_from(SCALE).ok()? - i32::try_from(fraction.len()).ok()?).checked_add(exponent)?;
         let scaled = mantissa.checked_mul(1i128 << binary)?;
         let nanos = if shift >= 0 {
             scaled.checked_mul(10i128.checked_pow(shift.unsigned_abs())?)?
         } else {
             let divisor = 10i128.checked_pow(shift.unsigned_abs())?;
             // Precision beyond nine decimal places is rounded away from zero.
-            (scaled + divisor - 1) / divisor
+            scaled / divisor + i128::from(scaled % divisor != 0)
         };
         Some(Self { nanos: sign * nanos, text: text.to_owned() })
     }

@@ -1,5 +1,6 @@
 //! YAML, converted to JSON as kube-apiserver and kubectl convert it (sigs.k8s.io/yaml over go-yaml v2). Alias expansion is bounded.
 
+mod depth;
 mod node;
 mod plain;
 mod rewrite;
@@ -49,7 +50,7 @@ pub fn decode(body: &[u8]) -> Result<Document, String> {
     if let Some(document) = decode_json(&source.text) {
         return Ok(document);
     }
-    if is_deep(&source.text) {
+    if depth::exceeds(&source.text, DEPTH_MAX) {
         return Err(format!("yaml: exceeded max depth of {DEPTH_MAX}"));
     }
     let mut source = source.with_visible_tags();
@@ -103,24 +104,6 @@ fn locate_duplicates(pass: &Pass<'_>, fail: impl Fn(&Pass<'_>) -> Option<(usize,
         Some(format!("line {line}: {key}{ALREADY_SET}"))
     };
     (1..=count).filter_map(|number| fail(&pass.again(Some(number)))).filter_map(describe).collect()
-}
-
-/// Whether flow collections nest deeper than `DEPTH_MAX`. The parser would detect this too late, after scanning all open
-/// collections for every token.
-fn is_deep(text: &[u8]) -> bool {
-    let (mut depth, mut before) = (0_usize, b'\n');
-    text.iter().any(|byte| {
-        match byte {
-            // A bracket opens a flow collection only after one of these characters. Otherwise it is part of a scalar.
-            b'[' | b'{' if b"[{,:-?\n".contains(&before) => depth += 1,
-            b']' | b'}' => depth = depth.saturating_sub(1),
-            _ => {}
-        }
-        if !matches!(byte, b' ' | b'\t' | b'\r') {
-            before = *byte;
-        }
-        depth > DEPTH_MAX
-    })
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::version;
+use crate::limits::LEASE_TTL_SECONDS_MAX;
 use crate::raft::types::Peer;
 use crate::state::database::{Lease, Memory};
 
@@ -159,6 +160,7 @@ impl SnapshotMetadata {
         let number = || value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or("invalid number");
         let revision = || version::place(value).map(|(revision, ..)| revision).ok_or("invalid revision");
         match (std::str::from_utf8(bucket).unwrap_or_default(), key) {
+            ("meta", INDEX) if number()? > version::COUNTER_MAX.unsigned_abs() => return Err("invalid log index"),
             ("meta", INDEX) => self.index = number()?,
             ("meta", COMPACTION_BEGUN) => self.compacted = self.compacted.max(revision()?),
             ("meta", COMPACTION_ENDED) => {
@@ -171,6 +173,9 @@ impl SnapshotMetadata {
             (ROLES, _) => self.auth.roles.push(authpb::Role::decode(value).map_err(|_| "invalid role record")?),
             ("lease", _) => {
                 let lease = StoredLease::decode(value).map_err(|_| "invalid lease record")?;
+                if lease.ttl.max(lease.remaining) > LEASE_TTL_SECONDS_MAX {
+                    return Err("a lease's TTL is too large");
+                }
                 self.leases.insert(lease.id, Lease { ttl: lease.ttl, remaining: lease.remaining, ..Lease::default() });
             }
             ("alarm", _) => {
@@ -245,5 +250,16 @@ mod tests {
         assert_eq!(text("members", "12"), r#"{"id":18,"peerURLs":["http://b:2380"],"isLearner":true,"name":"b"}"#);
         assert_eq!(text("members_removed", "ff"), "removed");
         assert_eq!(text("meta", "confState"), r#"{"voters":[17],"learners":[18],"auto_leave":false}"#);
+    }
+
+    #[test]
+    fn numbers_that_would_overflow_after_a_restore_are_rejected() {
+        for (number, is_valid) in [(LEASE_TTL_SECONDS_MAX, true), (i64::MAX, false)] {
+            let mut metadata = SnapshotMetadata::default();
+            let lease = StoredLease { id: 1, ttl: number, remaining: 0 }.encode_to_vec();
+            assert_eq!(metadata.learn(b"lease", b"1", &lease).is_ok(), is_valid);
+            assert_eq!(metadata.learn(b"meta", INDEX, &number.to_be_bytes()).is_ok(), is_valid);
+            assert_eq!(metadata.learn(b"meta", COMPACTION_BEGUN, &version::key(number, 0, false)).is_ok(), is_valid);
+        }
     }
 }

@@ -5,6 +5,8 @@ use prost::Message;
 
 /// Suffix of a tombstone's bucket key.
 const REMOVED: u8 = b't';
+/// Limit on a snapshot's revisions and log index, so that the restored store can increment them without overflow.
+pub const COUNTER_MAX: i64 = i64::MAX - (1 << 56);
 
 /// Encodes a bucket key: revision, sub-revision and tombstone marker.
 #[must_use]
@@ -23,7 +25,8 @@ pub fn place(key: &[u8]) -> Option<(i64, i64, bool)> {
     let (place, end) = rest.strip_prefix(b"_")?.split_first_chunk()?;
     let (revision, place) = (i64::from_be_bytes(*revision), i64::from_be_bytes(*place));
     let is_removal = end == [REMOVED];
-    ((is_removal || end.is_empty()) && revision >= 0 && place >= 0).then_some((revision, place, is_removal))
+    ((is_removal || end.is_empty()) && (0..=COUNTER_MAX).contains(&revision) && place >= 0)
+        .then_some((revision, place, is_removal))
 }
 
 /// Encodes a bucket value. A tombstone stores only its key.

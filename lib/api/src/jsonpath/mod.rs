@@ -116,6 +116,9 @@ impl Evaluator {
             Step::Union(paths) => {
                 for path in paths {
                     found.extend(self.path(path, values.to_vec())?);
+                    if self.is_crd && found.len() > VALUES_MAX {
+                        break;
+                    }
                 }
             }
             Step::Index(index) => {
@@ -250,5 +253,12 @@ mod tests {
         }
         assert!(JsonPath::parse(".a[").is_err() && JsonPath::parse(".a[x]").is_err() && JsonPath::parse(". b").is_err());
         assert!(JsonPath::parse(&[".a", &"[?(@".repeat(100_000), &")]".repeat(100_000)].concat()).is_err());
+    }
+
+    #[test]
+    fn union_in_a_crd_path_yields_a_bounded_number_of_values() {
+        let list = Value::from(vec![0; 1000]);
+        let count = |copies: usize| JsonPath::parse(&format!("[{}]", vec!["*"; copies].join(","))).unwrap().find(&list).len();
+        assert_eq!((count(2), count(1000)), (2000, VALUES_MAX + 1000));
     }
 }

@@ -78,6 +78,20 @@ fn listed(types: &[Type]) -> String {
 }
 
 impl Checker<'_> {
+    /// Rejects a type that is too large to traverse: each `.map(a, {a: a})` doubles its size.
+    fn bounded(&mut self, at: usize, type_: Type) -> Type {
+        /// Allows the deepest list literal that the parser accepts.
+        const NODES_MAX: usize = 300;
+        fn nodes(type_: &Type) -> usize {
+            match type_ {
+                Type::List(item, _) | Type::Optional(item) => 1 + nodes(item),
+                Type::Map(key, value) => 1 + nodes(key) + nodes(value),
+                _ => 1,
+            }
+        }
+        if nodes(&type_) <= NODES_MAX { type_ } else { self.issue(at, "the expression's type is too complex".to_owned()) }
+    }
+
     fn issue(&mut self, at: usize, message: String) -> Type {
         self.issues.push(Issue { at, message });
         Type::Dyn
@@ -94,6 +108,7 @@ impl Checker<'_> {
 
     fn type_of(&mut self, expression: &Expr) -> Type {
         let type_ = self.infer(expression);
+        let type_ = self.bounded(expression.at, type_);
         self.parts.insert(address(expression), type_.clone());
         if matches!(&expression.kind, Kind::Call { function, .. } if function == "sum") {
             let zero = match type_ {

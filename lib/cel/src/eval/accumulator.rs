@@ -77,7 +77,7 @@ impl Accumulator {
                 if self.sorted.windows(2).any(|pair| operators::compare(&pair[0].0, &pair[1].0).is_none()) {
                     return Err(EvalError::no_such_overload());
                 }
-                self.sorted.sort_by(|left, right| operators::compare(&left.0, &right.0).unwrap_or(std::cmp::Ordering::Equal));
+                self.sorted.sort_by(|left, right| operators::sort_order(&left.0, &right.0));
                 Ok(Value::list(self.sorted.into_iter().map(|(_, item)| item).collect()))
             }
         }

@@ -3,7 +3,7 @@
 use super::Result;
 use crate::{
     error::EvalError,
-    operators::{add, compare, equal},
+    operators::{add, compare, equal, sort_order},
     value::Value,
 };
 
@@ -68,7 +68,7 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
                 return Some(Err(EvalError::no_such_overload()));
             }
             let mut sorted = items.to_vec();
-            sorted.sort_by(|left, right| compare(left, right).unwrap_or(std::cmp::Ordering::Equal));
+            sorted.sort_by(sort_order);
             Ok(Value::list(sorted))
         }
         ("reverse", []) => Ok(Value::list(items.iter().rev().cloned().collect())),

@@ -54,9 +54,9 @@ fn part(function: &str, time: DateTime) -> Option<Value> {
 fn parse_zone(text: &str) -> Option<TimeZone> {
     if let Some((hours, minutes)) = text.split_once(':') {
         let (hours, minutes): (i32, i32) = (hours.parse().ok()?, minutes.parse().ok()?);
-        let sign = if text.starts_with('-') { -1 } else { 1 };
-        let seconds = hours.abs() * 3600 + minutes * 60;
-        return jiff::tz::Offset::from_seconds(sign * seconds).ok().map(TimeZone::fixed);
+        let sign: i64 = if text.starts_with('-') { -1 } else { 1 };
+        let seconds = i64::from(hours).abs() * 3600 + i64::from(minutes) * 60;
+        return jiff::tz::Offset::from_seconds(i32::try_from(seconds * sign).ok()?).ok().map(TimeZone::fixed);
     }
     // `Local` means UTC, so that the host's time zone is not exposed.
     if matches!(text, "" | "Local") { Some(TimeZone::UTC) } else { TimeZone::get(text).ok() }

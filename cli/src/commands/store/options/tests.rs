@@ -123,6 +123,7 @@ fn validation_errors_use_etcd_messages() {
     check(&["--initial-cluster=a"], "expected NAME=URL");
     check(&["--auto-compaction-mode=x"], "unknown auto-compaction-mode");
     check(&["--feature-gates=Nothing=true"], "unrecognized feature gate: Nothing");
+    check(&["--auto-compaction-retention=5124095576030432"], "error parsing auto-compaction-retention");
     check(&["--auto-compaction-mode=revision", "--auto-compaction-retention=-1"], "error parsing auto-compaction-retention");
     check(&["--cert-file=a"], "must both be present");
     check(&["--peer-cert-file=c", "--peer-key-file=k", "--peer-client-cert-file=a"], "both be present or both absent");

@@ -16,8 +16,8 @@ pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompacti
     let mode = match settings.text("auto-compaction-mode") {
         "periodic" => match retention.parse::<u64>() {
             // A bare number means hours.
-            Ok(hours) => AutoCompaction::Periodic(Duration::from_secs(hours * 3600)),
-            Err(_) => match kontiki_store::duration::parse(retention) {
+            Ok(hours) if hours <= u64::MAX / 3600 => AutoCompaction::Periodic(Duration::from_secs(hours * 3600)),
+            _ => match kontiki_store::duration::parse(retention) {
                 Some(period) => AutoCompaction::Periodic(period),
                 None => return Err(format!("error parsing auto-compaction-retention {retention:?}")),
             },
