@@ -1,24 +1,24 @@
 # Every target installs and builds what it needs. CONTRIBUTING.md describes the three levels of tests.
 SHELL := /bin/bash
-TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
-QUICK := $(TARGET)/quick/kontiki
-RELEASE := $(TARGET)/release/kontiki
-ARM64 := $(TARGET)/arm64/kontiki
-DIST := $(TARGET:$(CURDIR)/%=%)/dist
+TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
+QUICK := $(TARGET_DIR)/quick/kontiki
+RELEASE := $(TARGET_DIR)/release/kontiki
+ARM64 := $(TARGET_DIR)/arm64/kontiki
+DIST := $(TARGET_DIR:$(CURDIR)/%=%)/dist
 ENV := tools/env.sh
 STAGES := $(ENV) python3 -B tools/test --release-binary $(RELEASE)
 # Profile-guided optimization: see tools/profile.sh.
 BUILD_TUNED = flags="$$(tools/profile.sh)" && $(ENV) env RUSTFLAGS="$$flags $$RUSTFLAGS" KONTIKI_RUSTC_WRAPPER="$$RUSTC_WRAPPER" \
-  RUSTC_WRAPPER="$(CURDIR)/tools/profile/rustc.sh" cargo build --release --locked --target-dir $(TARGET)
+  RUSTC_WRAPPER="$(CURDIR)/tools/profile/rustc.sh" cargo build --release --locked --target-dir $(TARGET_DIR)
 # Always select the whole workspace: Cargo recompiles dependencies for each set of packages, because their features differ.
 CARGO_TEST := $(ENV) cargo test --locked --workspace --quiet
 # A non-root user keeps their settings and their kubeconfig.
 SUDO = sudo $(addprefix --preserve-env=,$(filter KONTIKI_%,$(.VARIABLES))) KUBECONFIG="$${KUBECONFIG:-$$HOME/.kube/config}"
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,$(SUDO))
 
-.PHONY: setup setup-dist setup-check setup-test setup-vm setup-arm64 setup-arm64-vm
+.PHONY: setup setup-dist setup-check setup-test setup-fuzz setup-vm setup-arm64 setup-arm64-vm
 setup: ; @tools/setup.sh build
-setup-dist setup-check setup-test setup-vm setup-arm64 setup-arm64-vm: ; @tools/setup.sh $(@:setup-%=%)
+setup-dist setup-check setup-test setup-fuzz setup-vm setup-arm64 setup-arm64-vm: ; @tools/setup.sh $(@:setup-%=%)
 
 # Building and running
 
@@ -62,10 +62,14 @@ test-release: setup-vm build
 $(CHECKS) $(CLUSTER_TESTS) $(RELEASE_TESTS) test-release:
 	@$(STAGES) $@
 
-.PHONY: simulate chaos test-vm test-vm-short test-vm-package test-vm-containerd test-vm-wireguard test-arm64 test-install
+.PHONY: simulate fuzz chaos test-vm test-vm-short test-vm-package test-vm-containerd test-vm-wireguard test-arm64 test-install
 # `make simulate SEEDS=5000` runs more seeds than `make test`; `make simulate SEED=17` replays one.
 simulate: setup
 	@$(CARGO_TEST) --features kontiki-store/simulation --test simulation -- $(if $(SEED),--seed $(SEED) --trace,--seeds $(or $(SEEDS),1000))
+
+# Fuzzes each parser for SECONDS=. TARGET= chooses among those of tools/fuzz/src/lib.rs; INPUT= replays a file.
+fuzz: setup-fuzz
+	@$(ENV) tools/fuzz/run.sh $(or $(SECONDS),300) $(TARGET)
 
 # Hours of faults. SCENARIO= chooses one of chaos-tests/src/scenario/list.rs, or `store`; SEED= replays it.
 chaos: setup-test build
@@ -98,11 +102,11 @@ load-generators: build
 	@$(BUILD_TUNED) -p kontiki-load
 
 bench: load-generators
-	tools/bench.sh $(RELEASE) $(TARGET)/release
+	tools/bench.sh $(RELEASE) $(TARGET_DIR)/release
 
 # A cluster with simulated nodes. NODES=, PODS=, SERVERS=, PEER=kubernetes and ARGS= are described in docs/scaling.md.
 bench-scale: load-generators
-	tools/bench/scale.sh $(RELEASE) $(TARGET)/release/scale_load $(ARGS)
+	tools/bench/scale.sh $(RELEASE) $(TARGET_DIR)/release/scale_load $(ARGS)
 
 # Measures availability during, and memory after, MINUTES= of `kontiki chaos run`.
 bench-chaos: build
@@ -114,8 +118,8 @@ bench-failover: build
 
 # Records the optimization profile that `make build` uses.
 profile: setup
-	@$(ENV) cargo build --release --locked --target-dir $(TARGET) -p kontiki-load
-	@$(ENV) tools/profile/take.sh $(addprefix $(TARGET)/release/,store_load api_load)
+	@$(ENV) cargo build --release --locked --target-dir $(TARGET_DIR) -p kontiki-load
+	@$(ENV) tools/profile/take.sh $(addprefix $(TARGET_DIR)/release/,store_load api_load)
 
 # Generated files
 

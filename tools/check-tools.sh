@@ -1,20 +1,26 @@
 #!/usr/bin/env bash
 # Installs cargo-nextest, cargo-deny, Node.js and kubectl into tools/bin of the cache (once).
 # On other machines than x86-64, the first two are compiled and the others must be on the PATH.
+# With the argument `fuzz` it installs only cargo-fuzz.
 set -euo pipefail
 tools=$(dirname "$0")
 cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
 bin=$cache/tools/bin
-deny_version=0.20.2 nextest_version=0.9.132
+deny_version=0.20.2 nextest_version=0.9.132 fuzz_version=0.13.1
 mkdir -p "$bin"
 
 works() { "$bin/$1" --version >/dev/null 2>&1; }
-# compile CRATE VERSION
+# compile CRATE VERSION [OPTION...]
 compile() {
   echo "building $1 into $bin (once)" >&2
-  CARGO_TARGET_DIR="$cache/build-tools" cargo install --quiet --locked --force --root "$cache/tools" "$1" --version "$2"
+  CARGO_TARGET_DIR="$cache/build-tools" cargo install --quiet --locked --force --root "$cache/tools" "$1" --version "$2" "${@:3}"
   rm -rf "$cache/build-tools"
 }
+
+if [ "${1:-}" = fuzz ]; then
+  works cargo-fuzz || compile cargo-fuzz "$fuzz_version" --debug
+  exit
+fi
 
 # rustup's minimal profile, as in the Rust container images, has neither.
 { cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1 || rustup component add rustfmt clippy

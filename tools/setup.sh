@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the system packages that a task needs. On Debian and Ubuntu it uses apt, with sudo if necessary; elsewhere it lists them.
-# usage: tools/setup.sh build|dist|check|test|vm|arm64|arm64-vm
+# usage: tools/setup.sh build|dist|check|test|fuzz|vm|arm64|arm64-vm
 set -euo pipefail
 task=${1:-build}
 PATH=$PATH:/usr/sbin:/sbin
@@ -34,6 +34,7 @@ if [[ $task =~ ^(test|vm)$ ]]; then
   need ps procps
   need "${CHROMIUM:-chromium}" chromium
 fi
+[ "$task" != fuzz ] || need mount mount
 if [[ $task =~ ^(dist|vm)$ ]]; then
   need dpkg-deb dpkg
   need rpmbuild rpm
@@ -81,4 +82,4 @@ free=$(df -Pk "$target" | awk 'NR == 2 {print int($4 / 1048576)}')
 if [ "$free" -lt "$needed" ] && [ ! -d "$target/debug" ]; then
   echo "kontiki needs about $needed GB in $target, and $free GB are free; CARGO_TARGET_DIR selects another directory" >&2
 fi
-[[ $task =~ ^(build|dist|arm64.*)$ ]] || "$(dirname "$0")/check-tools.sh"
+[[ $task =~ ^(build|dist|arm64.*)$ ]] || "$(dirname "$0")/check-tools.sh" "$task"

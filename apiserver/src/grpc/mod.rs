@@ -6,6 +6,8 @@
 
 mod apply_many;
 mod discovery;
+#[doc(hidden)]
+pub mod fuzz;
 mod object;
 mod pods;
 mod port_forward;

@@ -8,6 +8,7 @@
 mod client;
 mod connection;
 mod frame;
+pub mod fuzz;
 mod headers;
 
 #[cfg(test)]
