@@ -37,6 +37,19 @@ first_session() {
   check "a pod fetches a page from outside by name" outside_answers
 }
 
+# start_round first|second: the guest's kernel has AppArmor, but only the second cluster finds a parser.
+start_round() {
+  section "$1 cluster"
+  if [ "$1" = first ]; then
+    first_session
+    check "without apparmor_parser, pods run unconfined with a warning" missing_parser_is_reported
+  else
+    require "install apparmor_parser" install_apparmor_parser
+    first_session
+    check "the default AppArmor profile confines" apparmor_confines
+  fi
+}
+
 tear_down() {
   require "down" down
   check "down leaves nothing behind" nothing_is_left
@@ -45,8 +58,7 @@ tear_down() {
 short() {
   require "the guest is a stock host" host_is_stock
   for round in first second; do
-    section "$round cluster"
-    first_session
+    start_round "$round"
     tear_down
   done
 }
@@ -55,8 +67,7 @@ full() {
   require "the guest is a stock host" host_is_stock
   check "status and down without a cluster" no_cluster_is_reported
   for round in first second; do
-    section "$round cluster"
-    first_session
+    start_round "$round"
     check "cluster DNS" cluster_dns_answers
     check "exec" exec_works
     check "limits" limits_are_set
@@ -169,9 +180,10 @@ if [ -z "${KONTIKI_VM_WORK:-}" ]; then
   KONTIKI_VM_IMAGE=$("$tools/vm/image.sh" "$debian")
   KONTIKI_TEST_FILES=$("$tools/test-files.sh")
   [ "$scenario" != containerd ] || KONTIKI_CONTAINER_TOOLS=$("$tools/container-tools.sh")
+  [[ $scenario != short && $scenario != full ]] || KONTIKI_VM_PARSER=$("$tools/vm/apparmor-parser.sh")
   KONTIKI_VM_WORK=$(mktemp -d)
   trap 'rm -rf "$KONTIKI_VM_WORK"' EXIT
-  export KONTIKI_VM_IMAGE KONTIKI_TEST_FILES KONTIKI_CONTAINER_TOOLS KONTIKI_VM_WORK
+  export KONTIKI_VM_IMAGE KONTIKI_VM_PARSER KONTIKI_TEST_FILES KONTIKI_CONTAINER_TOOLS KONTIKI_VM_WORK
   setpriv --pdeathsig KILL unshare --net --pid --mount-proc --kill-child "$BASH" "${BASH_SOURCE[0]}" "${arguments[@]}"
   exit
 fi

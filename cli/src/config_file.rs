@@ -3,14 +3,17 @@
 use std::{
     collections::BTreeMap,
     ffi::{OsStr, OsString},
+    ops::Range,
     os::unix::ffi::OsStrExt,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use anyhow::{Context, Result, bail};
 use clap::parser::ValueSource;
 use kontiki_local::spec::Mount;
 use serde_json::Value;
+
+use crate::path_flags::{self, LogPath};
 
 /// The subcommands whose `--config` is a file of flags. `kontiki up --config` takes a kind cluster configuration instead.
 const WITH_SETTINGS: [&str; 5] = ["server", "agent", "apiserver", "scheduler", "controllers"];
@@ -33,16 +36,8 @@ pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
     if !arguments.get(subcommand).is_some_and(|subcommand| WITH_SETTINGS.iter().any(|known| subcommand == known)) {
         return Ok(arguments);
     }
-    let joined =
-        |argument: &OsString| argument.as_bytes().strip_prefix(b"--config=").map(|path| OsStr::from_bytes(path).to_owned());
-    let is_named = |argument: &OsString| argument == "--config" || joined(argument).is_some();
-    let Some(at) = arguments.iter().position(is_named) else { return Ok(arguments) };
-    let (path, rest) = match joined(&arguments[at]) {
-        Some(path) => (path, at + 1),
-        None => (arguments.get(at + 1).cloned().context("--config requires a file name")?, at + 2),
-    };
-    let text = std::fs::read_to_string(&path).with_context(|| format!("read {}", Path::new(&path).display()))?;
-    let mut flags = flags(&text).with_context(|| format!("{}", Path::new(&path).display()))?;
+    let Some((path, Range { start: at, end: rest })) = locate(&arguments)? else { return Ok(arguments) };
+    let mut flags: Vec<OsString> = read(&path)?.iter().map(|(name, value)| format!("--{name}={value}").into()).collect();
     // A repeated list flag appends, so drop the file's value if the command line sets the flag.
     flags.retain(|flag| !arguments.iter().any(|given| name_of(given) == name_of(flag)));
     let mut expanded: Vec<OsString> = arguments[..at].to_vec();
@@ -53,11 +48,30 @@ pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
     Ok(expanded)
 }
 
+/// Returns the path of the first `--config`, and the arguments that give it.
+pub fn locate(arguments: &[OsString]) -> Result<Option<(PathBuf, Range<usize>)>> {
+    let joined =
+        |argument: &OsString| argument.as_bytes().strip_prefix(b"--config=").map(|path| OsStr::from_bytes(path).to_owned());
+    let is_named = |argument: &OsString| argument == "--config" || joined(argument).is_some();
+    let Some(at) = arguments.iter().position(is_named) else { return Ok(None) };
+    let (path, rest) = match joined(&arguments[at]) {
+        Some(path) => (path, at + 1),
+        None => (arguments.get(at + 1).cloned().context("--config requires a file name")?, at + 2),
+    };
+    Ok(Some((path.into(), at..rest)))
+}
+
+/// Reads a file's settings, by flag name.
+pub fn read(path: &Path) -> Result<BTreeMap<String, String>> {
+    let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+    flags(&text).with_context(|| path.display().to_string())
+}
+
 fn name_of(flag: &OsStr) -> &[u8] {
     flag.as_bytes().split(|byte| *byte == b'=').next().unwrap_or_default()
 }
 
-fn flags(text: &str) -> Result<Vec<OsString>> {
+fn flags(text: &str) -> Result<BTreeMap<String, String>> {
     let value: Value = serde_norway::from_str(text).context("invalid YAML")?;
     let Some(map) = value.as_object() else { bail!("expected a map of flag names to values") };
     let flag = |(key, value): (&String, &Value)| {
@@ -66,7 +80,7 @@ fn flags(text: &str) -> Result<Vec<OsString>> {
             Value::Number(_) | Value::Bool(_) => value.to_string(),
             _ => bail!("{key}: expected a string, number or boolean"),
         };
-        Ok(OsString::from(format!("--{key}={text}")))
+        Ok((key.clone(), text))
     };
     map.iter().map(flag).collect()
 }
@@ -119,16 +133,14 @@ const NODE_STATE: [&str; 7] =
 pub fn mounts_for_environment(program: &clap::Command, variable: impl Fn(&OsStr) -> Option<OsString>) -> Vec<Mount> {
     let flags =
         ["server", "agent"].into_iter().filter_map(|name| program.find_subcommand(name)).flat_map(clap::Command::get_arguments);
-    let path_type = clap::builder::ValueParser::path_buf().type_id();
-    let is_input =
-        |flag: &&clap::Arg| flag.get_value_parser().type_id() == path_type && !NODE_STATE.contains(&flag.get_id().as_str());
+    let is_input = |flag: &&clap::Arg| path_flags::is_path(flag) && !NODE_STATE.contains(&flag.get_id().as_str());
     let mount = |path: &Path, read_only| Mount { from: path.to_owned(), to: path.to_owned(), read_only, receives_mounts: false };
     let mut mounts = Vec::new();
     for flag in flags.filter(is_input) {
         let Some(value) = flag.get_env().and_then(&variable) else { continue };
         let is_separator = |byte: &u8| flag.get_value_delimiter() == Some(char::from(*byte));
         for path in value.as_bytes().split(is_separator).map(|path| Path::new(OsStr::from_bytes(path))) {
-            if flag.get_id() == "audit_log_path" {
+            if path_flags::has_type::<LogPath>(flag) {
                 // The log is created and rotated in its directory.
                 mounts.extend(path.parent().map(|directory| mount(directory, false)));
             } else {

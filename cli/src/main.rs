@@ -9,6 +9,7 @@ mod config_file;
 mod flags;
 mod glibc;
 mod help;
+mod path_flags;
 #[cfg(test)]
 mod reference;
 
@@ -69,7 +70,7 @@ enum Command {
     Cert(cluster::Arguments<cert::Command>),
     /// Rotate the key that encrypts Secrets at rest
     Secrets(cluster::Arguments<secrets::Command>),
-    /// Create a kubeconfig for another user
+    /// Create, list and revoke users' kubeconfigs
     Kubeconfig(cluster::Arguments<kubeconfig::Command>),
     /// Run a standalone API server on etcd or `kontiki store`, with kube-apiserver's flags
     Apiserver(commands::apiserver::Arguments),

@@ -277,10 +277,15 @@ impl ValidationErrors {
 impl Configuration {
     /// Parses and validates a file's text. An empty file yields the defaults.
     pub fn parse(text: &str) -> Result<Self, Error> {
+        Self::parse_with_seccomp_default(text, false)
+    }
+
+    /// Like [`Self::parse`], with the value of `seccompDefault` for a file that does not set it.
+    pub fn parse_with_seccomp_default(text: &str, seccomp_default: bool) -> Result<Self, Error> {
         // An empty YAML document is null.
         let file: Option<File> = kontiki_yaml::from_slice_strict(text.as_bytes()).map_err(Error::Format)?;
         let mut errors = ValidationErrors::default();
-        let read = Self::default().with(file.unwrap_or_default(), &mut errors);
+        let read = Self { seccomp_default, ..Self::default() }.with(file.unwrap_or_default(), &mut errors);
         let fields: Option<serde_norway::Mapping> = kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
         let obeyed = serde_norway::to_value(File::default()).map_err(|error| Error::Format(error.to_string().into()))?;
         if let (Some(fields), Some(obeyed)) = (fields, obeyed.as_mapping()) {

@@ -5,7 +5,7 @@
 //! Invariant: a status reports only what has happened, and stopping the kubelet stops no container.
 
 mod allocatable;
-mod apparmor;
+pub mod apparmor;
 pub mod cgroups;
 pub mod configuration;
 mod cpu_manager;

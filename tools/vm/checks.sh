@@ -81,6 +81,29 @@ exec_works() {
   [ $status = 7 ]
 }
 
+missing_parser_is_reported() {
+  prints '^unconfined$' in_client cat /proc/1/attr/current
+  eventually prints 'pod/client .*runs unconfined.*apparmor_parser' kubectl get events --field-selector reason=AppArmorUnavailable
+}
+
+install_apparmor_parser() {
+  guest 'cp /usr/local/apparmor_parser /usr/sbin/'
+  echo 'file /usr/sbin/apparmor_parser' >>"$work/before"
+}
+
+apparmor_confines() {
+  local confined='kontiki-default \(enforce\)' pod
+  kubectl apply -f "$tools/vm/apparmor.yaml"
+  kubectl wait --for=condition=Ready --timeout="${deadline}s" pod/apparmor-unprivileged
+  for pod in client apparmor-unprivileged; do
+    prints "^$confined.$confined$" kubectl exec "$pod" -- cat /proc/{1,self}/attr/current
+  done
+  in_client sh -c 'kill -0 1'
+  eventually prints "^$confined.denied$" kubectl logs apparmor -c confined
+  eventually prints '^unconfined.mounted$' kubectl logs apparmor -c unconfined
+  kubectl delete --wait=false -f "$tools/vm/apparmor.yaml"
+}
+
 limits_are_set() {
   local pods pod
   pods=$(kubectl get pods -l app=nginx -o name | grep .) || return

@@ -65,6 +65,7 @@ pack_files() {
   mkdir -p "$work/files/usr/local/bin" "$work/files/etc"
   ln -s "$binary" "$work/files/usr/local/bin/kontiki"
   ln -s "$tools/vm/guest-state.sh" "$tools/vm/guest-logs.sh" "$work/files/usr/local/bin/"
+  [ -z "${KONTIKI_VM_PARSER:-}" ] || ln -s "$KONTIKI_VM_PARSER" "$work/files/usr/local/apparmor_parser"
   printf 'mirrors:\n  docker.io:\n    endpoint: ["http://%s:5000"]\n' "$registry_host" >"$work/files/etc/registries.yaml"
   tar -C "$work/files" --dereference --owner=0 --group=0 --mode=a+rX -cf "$work/files.tar" usr etc
 }

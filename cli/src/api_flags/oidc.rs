@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use kontiki_apiserver::auth::openid::{AuthenticationConfig, ConfigurationFile, Issuer, Settings};
 
+use crate::path_flags::PublicPath;
+
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Arguments {
@@ -18,7 +20,7 @@ pub struct Arguments {
     pub oidc_client_id: String,
     /// CA certificate that verifies the issuer [default: the system's CAs]
     #[arg(long, env = "KONTIKI_OIDC_CA_FILE")]
-    pub oidc_ca_file: Option<PathBuf>,
+    pub oidc_ca_file: Option<PublicPath>,
     /// Claim that holds the user name
     #[arg(long, default_value = "sub", env = "KONTIKI_OIDC_USERNAME_CLAIM")]
     pub oidc_username_claim: String,
@@ -59,7 +61,7 @@ impl Arguments {
     }
 
     fn issuer(self) -> Result<Option<Issuer>, Vec<String>> {
-        let authorities = match &self.oidc_ca_file {
+        let authorities = match self.oidc_ca_file.as_ref().map(|path| &path.0) {
             Some(path) => std::fs::read(path).map_err(|error| vec![format!("--oidc-ca-file {}: {error}", path.display())])?,
             None => Vec::new(),
         };

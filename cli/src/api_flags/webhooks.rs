@@ -27,7 +27,7 @@ pub struct Arguments {
     #[arg(long, default_value = "2m0s", value_parser = duration, env = "KONTIKI_AUTHENTICATION_TOKEN_WEBHOOK_CACHE_TTL")]
     pub authentication_token_webhook_cache_ttl: Duration,
     /// Kubeconfig of a webhook that receives audit events
-    #[arg(long, requires = "audit_policy_file", env = "KONTIKI_AUDIT_WEBHOOK_CONFIG_FILE")]
+    #[arg(long, requires = "audit_policy", env = "KONTIKI_AUDIT_WEBHOOK_CONFIG_FILE")]
     pub audit_webhook_config_file: Option<PathBuf>,
     /// Maximum number of audit events in a batch
     #[arg(long, default_value_t = 400, env = "KONTIKI_AUDIT_WEBHOOK_BATCH_MAX_SIZE")]

@@ -16,6 +16,7 @@ use kontiki_node::agent;
 use super::{
     join_flags::JoinFlags,
     node_flags::{NodeFlags, parts, until_sigpwr},
+    profile::Profile,
 };
 use crate::config_file::{ConfigFlag, FlagValues};
 
@@ -36,6 +37,9 @@ pub struct Arguments {
     data_dir: PathBuf,
     #[command(flatten)]
     node: NodeFlags,
+    /// Security settings; hardened makes RuntimeDefault the seccomp profile of containers that have none
+    #[arg(long, env = "KONTIKI_PROFILE")]
+    profile: Option<Profile>,
     /// Service address of the cluster DNS
     #[arg(long, default_value = "10.96.0.10", env = "KONTIKI_CLUSTER_DNS")]
     cluster_dns: Ipv4Addr,
@@ -71,8 +75,7 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
 
 fn run_once(arguments: &Arguments, flags: &FlagValues) -> Result<Exit> {
     let options = |identity| {
-        let mut options = arguments.node.options(identity, arguments.data_dir.clone(), flags.all.clone())?;
-        options.process_hidden_paths.extend(arguments.join.token_file.clone());
+        let options = arguments.node.options(identity, arguments.data_dir.clone(), arguments.profile, flags.all.clone())?;
         anyhow::Ok(agent::Options { loopback_load_balancers: arguments.loopback_load_balancer_cidr, ..options })
     };
     super::runtime()?.block_on(async {

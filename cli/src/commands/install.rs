@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use clap::{ArgMatches, builder::ValueParser, parser::ValueSource};
+use clap::{ArgMatches, parser::ValueSource};
 use kontiki_cluster::{
     install::{self, Installed, Settings, Uninstalled},
     protocol::Role,
@@ -11,7 +11,7 @@ use kontiki_cluster::{
 use kontiki_host::output;
 
 use super::{agent, cluster::printable, server};
-use crate::config_file::FlagValues;
+use crate::{config_file::FlagValues, path_flags};
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -89,7 +89,7 @@ fn settings(command: &clap::Command, matches: &ArgMatches) -> Result<Settings> {
         if matches.value_source(id).is_none_or(|source| source == ValueSource::DefaultValue) {
             continue;
         }
-        let is_path = flag.get_value_parser().type_id() == ValueParser::path_buf().type_id();
+        let is_path = path_flags::is_path(flag);
         let mut values = Vec::new();
         for value in matches.get_raw(id).into_iter().flatten() {
             let is_directory = name == "backup-location" && !value.as_encoded_bytes().starts_with(b"s3://");

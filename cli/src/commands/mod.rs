@@ -16,6 +16,7 @@ pub mod logs;
 mod network_flags;
 pub mod node;
 mod node_flags;
+mod profile;
 pub mod server;
 pub mod snapshot;
 pub mod standalone;

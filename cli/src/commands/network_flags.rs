@@ -6,6 +6,8 @@ use anyhow::{Context, Result, ensure};
 use kontiki_kubelet::network::cni;
 use kontiki_node::agent;
 
+use crate::path_flags::PublicPath;
+
 const DEFAULT_BIN_DIR: &str = "/opt/cni/bin";
 
 #[derive(clap::Args)]
@@ -16,7 +18,7 @@ pub struct NetworkFlags {
     cni_conf_dir: Option<PathBuf>,
     /// Directories of the CNI plugins, comma-separated [default: /opt/cni/bin]
     #[arg(long, value_name = "DIRECTORIES", value_delimiter = ',', env = "KONTIKI_CNI_BIN_DIR")]
-    cni_bin_dir: Vec<PathBuf>,
+    cni_bin_dir: Vec<PublicPath>,
     /// Time after which a CNI plugin is killed [default: 1m]
     #[arg(long, value_name = "DURATION", value_parser = crate::api_flags::general::duration, env = "KONTIKI_CNI_TIMEOUT")]
     cni_timeout: Option<Duration>,
@@ -55,7 +57,7 @@ impl NetworkFlags {
             ensure!(path.is_dir() || !path.exists(), "{flag} {}: not a directory", path.display());
             std::path::absolute(path).context(flag.to_owned())
         };
-        let mut bin_dirs = self.cni_bin_dir.iter().map(|path| directory("--cni-bin-dir", path)).collect::<Result<Vec<_>>>()?;
+        let mut bin_dirs = self.cni_bin_dir.iter().map(|path| directory("--cni-bin-dir", &path.0)).collect::<Result<Vec<_>>>()?;
         if bin_dirs.is_empty() {
             bin_dirs.push(DEFAULT_BIN_DIR.into());
         }

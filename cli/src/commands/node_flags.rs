@@ -8,7 +8,8 @@ use kontiki_kubelet::{network::routes::PodRoutes, runtime::cri::Endpoint};
 use kontiki_node::agent;
 use tokio_util::sync::CancellationToken;
 
-use super::network_flags::NetworkFlags;
+use super::{network_flags::NetworkFlags, profile::Profile};
+use crate::path_flags::{self, PublicPath};
 
 /// The shim executable; see `build.rs`.
 static SHIM: &[u8] = include_bytes!(env!("KONTIKI_SHIM_FILE"));
@@ -77,10 +78,10 @@ pub struct NodeFlags {
     image_credential_provider_config: Option<PathBuf>,
     /// Directory of the credential provider plugins
     #[arg(long, env = "KONTIKI_IMAGE_CREDENTIAL_PROVIDER_BIN_DIR")]
-    image_credential_provider_bin_dir: Option<PathBuf>,
+    image_credential_provider_bin_dir: Option<PublicPath>,
     /// The node's resolver configuration [default: the KubeletConfiguration's resolvConf, or /etc/resolv.conf]
     #[arg(long, env = "KONTIKI_RESOLV_CONF")]
-    resolv_conf: Option<PathBuf>,
+    resolv_conf: Option<PublicPath>,
     /// Path to a KubeletConfiguration
     #[arg(long, env = "KONTIKI_KUBELET_CONFIG")]
     kubelet_config: Option<PathBuf>,
@@ -109,10 +110,20 @@ impl NodeFlags {
     }
 
     fn credential_providers(&self) -> Option<(PathBuf, PathBuf)> {
-        self.image_credential_provider_config.clone().zip(self.image_credential_provider_bin_dir.clone())
+        self.image_credential_provider_config.clone().zip(self.image_credential_provider_bin_dir.clone().map(|path| path.0))
     }
 
-    pub fn options(&self, identity: Identity, data_dir: PathBuf, flags: BTreeMap<String, String>) -> Result<agent::Options> {
+    pub fn options(
+        &self,
+        identity: Identity,
+        data_dir: PathBuf,
+        profile: Option<Profile>,
+        flags: BTreeMap<String, String>,
+    ) -> Result<agent::Options> {
+        let mut process_hidden_paths = self.process_hidden_paths()?;
+        if self.enable_process_runtime {
+            process_hidden_paths.extend(path_flags::private_paths(&flags)?);
+        }
         Ok(agent::Options {
             node_name: identity.name,
             node_ips: identity.addresses,
@@ -141,12 +152,13 @@ impl NodeFlags {
             cluster_domain: identity.cluster_domain,
             loopback_load_balancers: None,
             enable_process_runtime: self.enable_process_runtime,
-            process_hidden_paths: self.process_hidden_paths()?,
+            process_hidden_paths,
+            seccomp_default: profile == Some(Profile::Hardened),
             port: self.port,
             registries_file: self.registries_file.clone(),
             image_proxy: self.image_proxy.clone(),
             credential_providers: self.credential_providers(),
-            resolv_conf: self.resolv_conf.clone(),
+            resolv_conf: self.resolv_conf.clone().map(|path| path.0),
             kubelet_config: self.kubelet_config.clone(),
             flags,
             shim: SHIM,

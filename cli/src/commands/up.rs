@@ -20,6 +20,8 @@ use kontiki_local::{
 };
 use kontiki_node::preflight;
 
+use super::profile::Profile;
+
 /// Flags of `kontiki up`. For an existing cluster, an omitted flag has the value that the cluster was created with.
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -47,6 +49,9 @@ pub struct Arguments {
     /// Registry mirrors and credentials for the nodes, in the format of k3s' registries.yaml
     #[arg(long, value_name = "FILE", env = "KONTIKI_REGISTRIES")]
     registries: Option<PathBuf>,
+    /// Security settings; hardened turns on an audit log, restricted Pod Security and default seccomp, and anonymous access off
+    #[arg(long, env = "KONTIKI_PROFILE")]
+    profile: Option<Profile>,
     /// Let the nodes run pods whose RuntimeClass has the handler `process`: programs of the node, without an image
     #[arg(
         long,
@@ -138,6 +143,7 @@ fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
         agents: arguments.agents.or(file.agents),
         max_agents: arguments.max_agents,
         process_runtime: arguments.enable_process_runtime,
+        profile: arguments.profile.map(|profile| profile.name().to_owned()),
         port: arguments.port.or(file.port),
         runtime: arguments.runtime,
         ip_family: arguments.ip_family.or(file.ip_family),

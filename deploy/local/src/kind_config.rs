@@ -71,6 +71,7 @@ impl KindCluster {
             agents: Some(self.agents),
             max_agents: None,
             process_runtime: None,
+            profile: None,
             failover_after: None,
             disable_failure_detection: None,
             port: self.port,

@@ -254,6 +254,9 @@ pub struct ClusterSpec {
     /// The agents' `--enable-process-runtime`. If `None`, the flag is omitted from `agent.yaml`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process_runtime: Option<bool>,
+    /// The `--profile` of the servers and agents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub profile: Option<String>,
     /// The servers' `--failover-after`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover_after: Option<String>,
@@ -314,6 +317,7 @@ impl ClusterSpec {
             autoscaled: BTreeSet::new(),
             formation: Formation::Join,
             process_runtime: None,
+            profile: None,
             failover_after: None,
             disable_failure_detection: None,
             port,

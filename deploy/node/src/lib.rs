@@ -19,6 +19,8 @@ use std::time::Duration;
 
 /// Default of a server's `--data-dir`.
 pub const DATA_DIR: &str = "/var/lib/kontiki";
+/// Directory of the audit log of `--profile hardened`.
+pub const AUDIT_DIR: &str = "/var/log/kontiki";
 
 /// Sleeps for `interval` with ±25% jitter, so that machines that started together do not poll together.
 pub async fn sleep_with_jitter(interval: Duration) {

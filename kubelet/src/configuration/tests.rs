@@ -6,6 +6,12 @@ fn validation_errors(text: &str) -> String {
 }
 
 #[test]
+fn seccomp_default_in_the_file_overrides_the_profile() {
+    let is_on = |text: &str| Configuration::parse_with_seccomp_default(text, true).unwrap().seccomp_default;
+    assert!(is_on("") && is_on("maxPods: 5") && !is_on("seccompDefault: false"));
+}
+
+#[test]
 fn empty_file_yields_the_defaults() {
     for text in ["", "{}", "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n"] {
         assert_eq!(Configuration::parse(text).ok(), Some(Configuration::default()), "{text}");

@@ -344,6 +344,7 @@ pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConf
         merge_image_groups: pod_security.supplemental_groups_policy.as_deref() != Some("Strict"),
         seccomp: parts.seccomp,
         apparmor: apparmor(pod, spec).and_then(|profile| profile.localhost_profile.clone()).unwrap_or_default(),
+        apparmor_requested: apparmor(pod, spec).is_some(),
         apparmor_unconfined: requested_apparmor(pod, spec).is_some_and(|profile| profile.type_ == "Unconfined"),
         stop_signal: stop_signal.unwrap_or_default(),
         image: parts.image,

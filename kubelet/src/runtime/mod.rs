@@ -233,10 +233,12 @@ pub struct ContainerConfig {
     /// Whether the user's groups from the image's /etc/group are added (`supplementalGroupsPolicy: Merge`).
     pub merge_image_groups: bool,
     pub seccomp: Seccomp,
-    /// Name of an AppArmor profile loaded on the node; empty for none.
+    /// Name of an AppArmor profile loaded on the node; empty for the runtime's default.
     pub apparmor: String,
-    /// Whether the container opts out of the default AppArmor profile that a CRI runtime applies.
+    /// Whether the container opts out of the runtime's default AppArmor profile.
     pub apparmor_unconfined: bool,
+    /// Whether the pod spec requests `RuntimeDefault` or `Localhost`, rather than leaving the profile unset.
+    pub apparmor_requested: bool,
     /// Signal for graceful termination; defaults to the image's stop signal if empty.
     pub stop_signal: String,
 }

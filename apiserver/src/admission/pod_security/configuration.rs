@@ -4,7 +4,7 @@ use kontiki_api::names;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::policy::{LevelVersion, Policy, level, minor};
+use super::policy::{Level, LevelVersion, Policy, level, minor};
 use crate::admission::configuration::{ConfigurationError, check_kind, of_plugin};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -12,6 +12,7 @@ pub struct Configuration {
     /// Levels of namespaces that have no labels.
     pub defaults: Policy,
     pub exemptions: Exemptions,
+    is_from_file: bool,
 }
 
 /// Names of the users, namespaces and RuntimeClasses that are exempt from all checks.
@@ -58,7 +59,17 @@ impl Configuration {
             warn: mode("warn", &defaults.warn, &defaults.warn_version)?,
         };
         exemptions.check()?;
-        Ok(Self { defaults, exemptions })
+        Ok(Self { defaults, exemptions, is_from_file: true })
+    }
+
+    /// Makes `restricted` the default outside `kube-system`. A configuration from a file is kept, and must enforce that level.
+    pub fn restrict(&mut self) -> Result<(), &'static str> {
+        if !self.is_from_file {
+            let restricted = LevelVersion { level: Level::Restricted, minor: None };
+            self.defaults = Policy { enforce: restricted, audit: restricted, warn: restricted };
+            self.exemptions.namespaces = vec!["kube-system".to_owned()];
+        }
+        if self.defaults.enforce.level == Level::Restricted { Ok(()) } else { Err("defaults.enforce must be restricted") }
     }
 }
 
@@ -66,7 +77,7 @@ fn mode(name: &str, of_level: &str, of_version: &str) -> Result<LevelVersion, Co
     let wrong = |field: String, value: &str, why: &str| {
         ConfigurationError::Value(format!("defaults.{field}: Invalid value: {value:?}: {why}"))
     };
-    let level = if of_level.is_empty() { Some(super::policy::Level::Privileged) } else { level(of_level) };
+    let level = if of_level.is_empty() { Some(Level::Privileged) } else { level(of_level) };
     let minor = if of_version.is_empty() { Some(None) } else { minor(of_version) };
     Ok(LevelVersion {
         level: level.ok_or_else(|| wrong(name.to_owned(), of_level, super::policy::LEVELS))?,

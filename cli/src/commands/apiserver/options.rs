@@ -19,7 +19,7 @@ use kontiki_apiserver::{
     storage::root::Root,
 };
 use kontiki_node::{
-    api_server::{Audit, Options, Signing},
+    api_server::{Audit, AuditPolicy, Options, Signing},
     files::Pair,
 };
 use kontiki_pki::{Authority, Leaf};
@@ -256,7 +256,7 @@ impl Reader<'_> {
             return None;
         }
         // Without a policy, auditing is disabled even if a backend is configured.
-        Some(Audit { policy: self.file("audit-policy-file")?, log_file: place, webhook })
+        Some(Audit { policy: AuditPolicy::File(self.file("audit-policy-file")?), log_file: place, webhook })
     }
 
     fn audit_file(&self, log: PathBuf) -> audit::FileSettings {
@@ -382,7 +382,7 @@ impl Reader<'_> {
             authentication_config: self.file("authentication-config"),
             oidc_issuer_url: text("oidc-issuer-url"),
             oidc_client_id: text("oidc-client-id"),
-            oidc_ca_file: self.file("oidc-ca-file"),
+            oidc_ca_file: self.file("oidc-ca-file").map(crate::path_flags::PublicPath),
             oidc_username_claim: text("oidc-username-claim"),
             oidc_username_prefix: text("oidc-username-prefix"),
             oidc_groups_claim: text("oidc-groups-claim"),

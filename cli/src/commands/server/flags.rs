@@ -11,8 +11,11 @@ use kontiki_cluster::{operator::ADMIN_KUBECONFIG, server::CERTIFICATE_LIFETIME_M
 use super::{autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags, store_flags::StoreFlags};
 use crate::{
     api_flags::{admission, authorization, general, oidc, webhooks},
-    commands::{controller_flags::ControllerFlags, join_flags::JoinFlags, node_flags::NodeFlags, vpa_flags::VpaFlags},
+    commands::{
+        controller_flags::ControllerFlags, join_flags::JoinFlags, node_flags::NodeFlags, profile::Profile, vpa_flags::VpaFlags,
+    },
     config_file::ConfigFlag,
+    path_flags::LogPath,
 };
 
 /// If any of these flags is set, the server manages its own certificates and membership.
@@ -24,6 +27,7 @@ const MANAGED: [&str; 3] = ["cluster_init", "join", "cluster_reset"];
 )]
 // `kontiki up` reads KONTIKI_PORT as the port of the API, and its servers inherit it.
 #[command(mut_arg("port", |port| port.env("KONTIKI_KUBELET_PORT")))]
+#[command(group(clap::ArgGroup::new("audit_policy").args(["audit_policy_file", "profile"]).multiple(true)))]
 pub struct Arguments {
     #[command(flatten)]
     _config: ConfigFlag,
@@ -106,12 +110,15 @@ pub struct Arguments {
     pub(super) webhooks: webhooks::Arguments,
     #[command(flatten)]
     pub(super) authorization: authorization::Arguments,
+    /// Security settings; hardened turns on an audit log, restricted Pod Security and default seccomp, and anonymous access off
+    #[arg(long, env = "KONTIKI_PROFILE")]
+    pub(super) profile: Option<Profile>,
     /// Path to an audit Policy (audit.k8s.io/v1)
     #[arg(long, env = "KONTIKI_AUDIT_POLICY_FILE")]
     pub(super) audit_policy_file: Option<PathBuf>,
     /// File to write audit events to, as JSON lines
-    #[arg(long, requires = "audit_policy_file", env = "KONTIKI_AUDIT_LOG_PATH")]
-    pub(super) audit_log_path: Option<PathBuf>,
+    #[arg(long, requires = "audit_policy", env = "KONTIKI_AUDIT_LOG_PATH")]
+    pub(super) audit_log_path: Option<LogPath>,
     /// Pod CIDR, or IPV4_CIDR,IPV6_CIDR for dual-stack
     #[arg(long, default_value = "10.244.0.0/16", env = "KONTIKI_CLUSTER_CIDR")]
     pub(super) cluster_cidr: String,
@@ -143,6 +150,9 @@ pub struct Arguments {
     /// DNS suffix of Services and pods
     #[arg(long, default_value = "cluster.local", env = "KONTIKI_CLUSTER_DOMAIN")]
     pub(super) cluster_domain: String,
+    /// Accept requests without credentials as system:anonymous; on by default. Machines join and renew certificates either way
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", env = "KONTIKI_ANONYMOUS_AUTH")]
+    pub(super) anonymous_auth: Option<bool>,
     /// Authenticate bootstrap tokens, which are stored as Secrets in kube-system
     #[arg(
         long,

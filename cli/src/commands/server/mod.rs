@@ -135,13 +135,10 @@ async fn run_in_cluster(
         arguments.node.validate()?;
     }
     options.backups.check()?;
-    let mut private_paths = options.private_paths();
-    private_paths.extend(arguments.join.token_file.iter().chain(&arguments.audit_log_path).cloned());
     let Some(enrolled) = cancel.run_until_cancelled(cluster::server::enroll(options)).await.transpose()? else { return Ok(()) };
     let agent = |runtime: &tokio::runtime::Runtime| {
         let (identity, data_dir) = enrolled.agent_identity()?;
-        let mut options = arguments.node.options(identity, data_dir, flags.all.clone())?;
-        options.process_hidden_paths.extend(private_paths);
+        let options = arguments.node.options(identity, data_dir, arguments.profile, flags.all.clone())?;
         anyhow::Ok(EmbeddedAgent { options, runtime: runtime.handle().clone(), machine_stops: until_sigpwr()? })
     };
     let agent = agent_runtime.map(agent).transpose()?;

@@ -16,12 +16,13 @@ use kontiki_apiserver::{
 };
 use kontiki_cluster as cluster;
 use kontiki_node::{
-    api_server::{self, Audit, Signing},
+    api_server::{self, Audit, AuditPolicy, Signing},
     server::{self, Credentials},
 };
 use kontiki_store::{ClusterState, Options as StoreOptions, TlsFiles};
 
 use super::Arguments;
+use crate::commands::profile::{self, Profile};
 
 /// Server identity and credentials, from explicit flags or from enrollment in a cluster.
 pub struct Identity {
@@ -81,6 +82,8 @@ pub fn server(arguments: &Arguments, identity: Identity, flags: BTreeMap<String,
     };
     let controllers = || arguments.controllers.options(&cluster.cluster_cidr, credentials.signing_ca, &arguments.vpa);
     let controllers = (!arguments.disable_controllers).then(controllers).transpose()?;
+    let kubelet_serving_ca = credentials.kubelet_serving_ca;
+    let controllers = controllers.map(|options| server::ControllerOptions { kubelet_serving_ca, ..options });
     Ok(server::Options {
         store,
         api_server,
@@ -106,22 +109,37 @@ fn user_headers(arguments: &Arguments) -> Result<UserHeaders> {
 
 fn audit(arguments: &Arguments) -> Result<Option<Audit>> {
     let webhook = arguments.webhooks.audit().map_err(anyhow::Error::msg)?;
-    if arguments.audit_policy_file.is_some() && arguments.audit_log_path.is_none() && webhook.is_none() {
-        bail!("--audit-policy-file requires --audit-log-path or --audit-webhook-config-file");
+    let log_file = arguments.audit_log_path.clone().map(|path| audit::FileSettings::new(path.0));
+    let (has_backend, is_hardened) = (log_file.is_some() || webhook.is_some(), arguments.profile == Some(Profile::Hardened));
+    let policy = match &arguments.audit_policy_file {
+        Some(path) if has_backend || is_hardened => AuditPolicy::File(path.clone()),
+        Some(_) => bail!("--audit-policy-file requires --audit-log-path or --audit-webhook-config-file"),
+        None if is_hardened => AuditPolicy::BuiltIn(profile::audit_policy()?),
+        None if has_backend => bail!("--audit-log-path and --audit-webhook-config-file require --audit-policy-file"),
+        None => return Ok(None),
+    };
+    Ok(Some(Audit { policy, log_file: if has_backend { log_file } else { Some(profile::audit_log()) }, webhook }))
+}
+
+/// Combines `--anonymous-auth` with the `anonymous` field of `--authentication-config`.
+fn anonymous(flag: Option<bool>, configured: Option<Anonymous>) -> Result<Anonymous> {
+    match (flag, configured) {
+        (Some(_), Some(_)) => bail!("--anonymous-auth cannot be set when --authentication-config configures anonymous access"),
+        (Some(false), None) => Ok(Anonymous::Nowhere),
+        (_, configured) => Ok(configured.unwrap_or(Anonymous::Everywhere)),
     }
-    let place = arguments.audit_log_path.clone().map(audit::FileSettings::new);
-    Ok(arguments.audit_policy_file.clone().map(|policy| Audit { policy, log_file: place, webhook }))
 }
 
 fn settings(arguments: &Arguments, issuer: &str, flags: BTreeMap<String, String>) -> Result<Settings> {
     let joined = |errors: Vec<String>| anyhow!(errors.join("; "));
     let users = arguments.oidc.clone().authentication_config(issuer).map_err(joined)?;
+    let is_anonymous_explicit = arguments.anonymous_auth.is_some() || users.anonymous.is_some();
     let mut settings = Settings {
         flags,
         bootstrap_tokens: arguments.enable_bootstrap_token_auth,
         issuers: users.issuers,
         issuers_file: users.file,
-        anonymous: users.anonymous.unwrap_or(Anonymous::Everywhere),
+        anonymous: anonymous(arguments.anonymous_auth, users.anonymous)?,
         authorities: arguments.authorization.server_authorizers().map_err(anyhow::Error::msg)?,
         ..Settings::default()
     };
@@ -129,6 +147,9 @@ fn settings(arguments: &Arguments, issuer: &str, flags: BTreeMap<String, String>
     arguments.admission.clone().apply(&mut settings).map_err(joined)?;
     arguments.vpa.apply(&mut settings)?;
     arguments.general.clone().apply(&mut settings).map_err(joined)?;
+    if arguments.profile == Some(Profile::Hardened) {
+        profile::harden(&mut settings, is_anonymous_explicit)?;
+    }
     Ok(settings)
 }
 
@@ -160,6 +181,7 @@ pub fn explicit_identity(arguments: &Arguments) -> Result<Identity> {
         kubelet_client: (path(&flags.kubelet_client_certificate_file), path(&flags.kubelet_client_key_file)),
         proxy_client: pair(&flags.proxy_client_cert_file, &flags.proxy_client_key_file),
         front_proxy_ca: flags.requestheader_client_ca_file.clone(),
+        kubelet_serving_ca: None,
         signing_ca: pair(&flags.cluster_signing_cert_file, &flags.cluster_signing_key_file),
         encryption: arguments.encryption(),
     };
@@ -178,6 +200,20 @@ mod tests {
     struct Program {
         #[command(flatten)]
         arguments: Arguments,
+    }
+
+    #[test]
+    fn hardened_profile_supplies_the_audit_settings_that_are_not_given() {
+        let log = |flags: &str| {
+            let program = Program::try_parse_from(format!("server --cluster-init {flags}").split(' '))?;
+            anyhow::Ok(audit(&program.arguments)?.and_then(|audit| audit.log_file).map(|file| file.path))
+        };
+        assert_eq!(log("--profile default").unwrap(), None);
+        assert_eq!(log("--profile hardened").unwrap(), Some(PathBuf::from("/var/log/kontiki/audit.log")));
+        assert_eq!(log("--profile hardened --audit-log-path /logs/a").unwrap(), Some(PathBuf::from("/logs/a")));
+        for flags in ["--audit-log-path /logs/a", "--profile default --audit-log-path /logs/a", "--audit-policy-file /a"] {
+            assert!(log(flags).is_err(), "{flags}");
+        }
     }
 
     #[test]

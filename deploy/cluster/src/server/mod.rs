@@ -36,7 +36,7 @@ use crate::{
     encryption,
     join_client::Join,
     protocol,
-    routes::Routes,
+    routes::{PUBLIC_PATHS, Routes},
     settings::{Requested, Settings},
     state::StateFile,
     tasks,
@@ -107,19 +107,6 @@ impl Options {
         self.directory().join("pki")
     }
 
-    /// The files and directories that hold the server's keys or data.
-    #[must_use]
-    pub fn private_paths(&self) -> Vec<PathBuf> {
-        let backups = match &self.backups.location {
-            backup::Location::Local(directory) => Some(directory),
-            backup::Location::S3(_) => None,
-        };
-        let encryption = self.encryption.as_ref().map(|(path, _)| path);
-        let optional =
-            [self.store_dir.as_ref(), self.service_account_key.as_ref(), self.backups.secret_file.as_ref(), encryption, backups];
-        [&self.data_dir, &self.kubeconfig].into_iter().chain(optional.into_iter().flatten()).cloned().collect()
-    }
-
     pub(super) fn store_directory(&self) -> PathBuf {
         self.store_dir.clone().unwrap_or_else(|| self.directory().join("store"))
     }
@@ -131,6 +118,10 @@ pub struct Enrolled {
     pub(super) state: StateFile,
     /// Validity of the most recently signed certificates.
     pub(super) validity: Mutex<Validity>,
+    /// The earliest `notBefore` of an admin certificate that is not revoked. Locked while the admin kubeconfig is written.
+    admin_not_before: Mutex<Option<jiff::Timestamp>>,
+    /// See [`Self::lock_keys`].
+    keys_lock: Mutex<()>,
     _lock: File,
 }
 
@@ -168,6 +159,9 @@ pub(super) struct Running {
     pub backups: tasks::backups::Backups,
     /// ID of the latest certificate rotation request, once it has been read.
     pub rotation: Mutex<Option<String>>,
+    pub revocations: tokio::sync::Mutex<tasks::revocations::Synced>,
+    /// See [`protocol::Info::ca_step`].
+    pub ca_step: Mutex<Option<String>>,
     /// The current failures of each background task.
     pub problems: Mutex<BTreeMap<&'static str, Vec<String>>>,
 }
@@ -196,6 +190,13 @@ impl Enrolled {
         Ok((identity, self.options.data_dir.join("agent")))
     }
 
+    /// Keeps the CAs, their keys and the backup secret consistent with each other for as long as the guard lives.
+    pub(super) fn lock_keys(&self) -> Result<parking_lot::MutexGuard<'_, ()>> {
+        let guard = self.keys_lock.lock();
+        crate::ca_rotation::files::recover(&self.options.directory())?;
+        Ok(guard)
+    }
+
     /// The API URL for clients. Uses the VIP if there is one, and otherwise this server's address.
     pub(super) fn url(&self) -> String {
         let settings = self.settings();
@@ -218,6 +219,7 @@ impl Enrolled {
     ) -> Result<()> {
         // Listen on all addresses, so that the API is also reachable at the VIP and 127.0.0.1.
         options.api_server.listen.address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        options.api_server.settings.anonymous.allow(&PUBLIC_PATHS);
         let manages_encryption = encryption::is_managed(&self, options.api_server.encryption.as_ref());
         let prepared = server::prepare(options)?;
         agent.as_ref().map_or(Ok(()), |agent| agent::check(&agent.options))?;
@@ -236,8 +238,11 @@ impl Enrolled {
             store,
             backups,
             rotation: Mutex::default(),
+            revocations: tokio::sync::Mutex::default(),
+            ca_step: Mutex::default(),
             problems: Mutex::default(),
         });
+        Box::pin(tasks::revocations::load(&running)).await?;
         api.handle().add_routes(Arc::new(Routes::new(Arc::clone(&running))?));
 
         // Each task runs until `cancel` fires. If a task returns earlier, the server stops.

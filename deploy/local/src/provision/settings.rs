@@ -61,6 +61,9 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
     if let Some(delay) = &spec.failover_after {
         settings["failover-after"] = json!(delay);
     }
+    if let Some(profile) = &spec.profile {
+        settings["profile"] = json!(profile);
+    }
     if spec.max_agents.is_some() {
         settings["autoscaler-socket"] = json!(paths.autoscaler_socket(&node.name));
     }
@@ -92,7 +95,10 @@ pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) ->
         Runtime::Embedded => json!({ "registries-file": etc.join(registries::FILE), "image-proxy": egress::image_proxy() }),
         Runtime::Containerd => json!({ "container-runtime-endpoint": format!("unix://{}", containerd::SOCKET) }),
     };
-    let settings = merged(merged(settings, runtime), network(spec));
+    let mut settings = merged(merged(settings, runtime), network(spec));
+    if let Some(profile) = &spec.profile {
+        settings["profile"] = json!(profile);
+    }
     merged(merged(settings, process_runtime(paths, spec)), identity)
 }
 

@@ -15,6 +15,8 @@ pub struct Request {
     pub max_agents: Option<u8>,
     /// Whether nodes can run pods as plain processes. Defaults to false in a new cluster.
     pub process_runtime: Option<bool>,
+    /// The `--profile` of the servers and agents. Defaults to `default` in a new cluster.
+    pub profile: Option<String>,
     /// Port of the API on the host. Defaults to 6443 in a new cluster.
     pub port: Option<u16>,
     /// Defaults to the embedded runtime in a new cluster.
@@ -53,6 +55,7 @@ impl Request {
             agents: other(self.agents, Role::Agent).unwrap_or(base.agents),
             max_agents: self.max_agents.or(base.max_agents),
             process_runtime: self.process_runtime.or(base.process_runtime),
+            profile: self.profile.or(base.profile),
             port: self.port.unwrap_or(base.port),
             runtime: self.runtime.unwrap_or(base.runtime),
             ip_family: self.ip_family.unwrap_or(base.ip_family),

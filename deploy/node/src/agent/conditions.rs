@@ -27,7 +27,9 @@ pub const RENEWAL: &str = "CertificateRenewalFailing";
 pub const DISK: &str = "DiskNearlyFull";
 pub const POD_NETWORK: &str = "PodNetworkFailing";
 pub const DETECTOR: &str = "FailureDetectorFailing";
-const ALL: [&str; 8] = [DETECTOR, POD_NETWORK, SERVICES, POLICIES, DNS, DNS_CONFIGURATION, RENEWAL, DISK];
+pub const APPARMOR: &str = "AppArmorUnavailable";
+pub const REVOCATIONS: &str = "RevocationsNotSaved";
+const ALL: [&str; 10] = [APPARMOR, DETECTOR, POD_NETWORK, SERVICES, POLICIES, DNS, DNS_CONFIGURATION, RENEWAL, DISK, REVOCATIONS];
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Resync intervals with and without active failures. The Node may have been recreated or restored from a backup.
@@ -96,8 +98,10 @@ impl Reporter {
         });
         let renewal = self.renewal.as_ref().and_then(|error| Some((RENEWAL, error.borrow().clone()?)));
         let disk = self.directories.iter().find_map(|directory| Some((DISK, disk::shortage(directory)?)));
+        let apparmor = kontiki_kubelet::apparmor::failure().map(|error| (APPARMOR, error));
         let paths = self.pod_network.failure.borrow().clone().map(|error| (POD_NETWORK, error));
-        network.chain(paths).chain(renewal).chain(disk).map(|(type_, error)| (type_, excerpt(&error))).collect()
+        let revocations = self.health.revocations_error.borrow().clone().map(|error| (REVOCATIONS, error));
+        network.chain(paths).chain(revocations).chain(renewal).chain(disk).chain(apparmor).map(|(type_, error)| (type_, excerpt(&error))).collect()
     }
 }
 

@@ -47,7 +47,7 @@ use crate::{
 };
 
 /// Annotation on a Node whose agent joined with a token. Such an agent needs its `NodeRecord` to renew its certificate.
-pub const JOINED_ANNOTATION: &str = "kontiki.io/joined";
+pub const JOINED_ANNOTATION: &str = kontiki_api::records::JOINED_ANNOTATION;
 /// The kubelet's local health check port.
 pub const HEALTH_PORT: u16 = 10248;
 /// Lists the upstream nameservers of systemd-resolved.
@@ -66,11 +66,11 @@ pub async fn run(options: Options, cancel: CancellationToken, machine_stops: Can
 pub fn connect(options: &Options) -> Result<Arc<HttpsTransport>> {
     let config = HttpsConfig {
         servers: options.servers.clone(),
-        authority_pem: read_text(&options.ca)?,
+        authority_pem: String::new(),
         identity: Some(files::reloading_certificate(&options.certificate)?),
         token_file: None,
     };
-    Ok(Arc::new(HttpsTransport::new(config).context("create the API client")?))
+    Ok(Arc::new(HttpsTransport::with_ca_file(config, options.ca.clone()).context("create the API client")?))
 }
 
 /// Like [`run`], with an existing transport. If the agent renews its own certificate, `renewal` provides the last renewal error.
@@ -81,10 +81,10 @@ pub async fn run_with(
     cancel: CancellationToken,
     machine_stops: CancellationToken,
 ) -> Result<()> {
-    let ca = read_text(&options.ca)?;
     let certificate = files::reloading_certificate(&options.certificate)?;
+    let credential_files = vec![options.certificate.0.clone(), options.ca.clone()];
     let configuration = kubelet_configuration(&options)?;
-    let client_ca = configuration.client_ca.as_deref().map(read_text).transpose()?;
+    let client_ca = configuration.client_ca.clone().unwrap_or_else(|| options.ca.clone());
     let image_credentials = credential_providers(options.credential_providers.as_ref())?;
     let client = Client::new(transport.clone(), &client::user_agent("kubelet"));
     let (pod_network, health, reserved) = (routes::State::default(), NodeHealth::default(), ports::reserved(&options));
@@ -149,7 +149,9 @@ pub async fn run_with(
         isolate: hooks::isolate(policies.clone()),
         listen: (wildcard_address(&options.node_ips), options.port).into(),
         certificate: Arc::new(move || certificate.now()),
-        client_ca_pem: client_ca.unwrap_or(ca),
+        client_ca,
+        revocations: options.data_dir.join(kontiki_api::revocation::FILE),
+        credential_files,
         node_resolv_conf: resolv_conf_for_pods(resolv_conf),
         flags: options.flags,
         image_credentials: Arc::new(image_credentials),
@@ -239,17 +241,21 @@ pub fn check_files(
     registries: Option<&Path>,
     providers: Option<&(PathBuf, PathBuf)>,
 ) -> Result<()> {
-    kubelet_config.map(read_kubelet_configuration).transpose()?;
+    kubelet_config.map(|path| read_kubelet_configuration(path, false)).transpose()?;
     registries.map(Registries::read).transpose()?;
     credential_providers(providers).map(drop)
 }
 
-fn read_kubelet_configuration(path: &Path) -> Result<Configuration> {
-    Configuration::parse(&read_text(path)?).with_context(|| format!("read {}", path.display()))
+fn read_kubelet_configuration(path: &Path, seccomp_default: bool) -> Result<Configuration> {
+    let parsed = Configuration::parse_with_seccomp_default(&read_text(path)?, seccomp_default);
+    parsed.with_context(|| format!("read {}", path.display()))
 }
 
 fn kubelet_configuration(options: &Options) -> Result<Configuration> {
-    let mut configuration = options.kubelet_config.as_deref().map(read_kubelet_configuration).transpose()?.unwrap_or_default();
+    let mut configuration = match &options.kubelet_config {
+        Some(path) => read_kubelet_configuration(path, options.seccomp_default)?,
+        None => Configuration { seccomp_default: options.seccomp_default, ..Configuration::default() },
+    };
     configuration.runtime_endpoint = options.runtime_endpoint.clone().or(configuration.runtime_endpoint);
     runtime::check(options, &configuration)?;
     if let Some(path) = &options.kubelet_config

@@ -75,8 +75,10 @@ pub struct Options {
     pub loopback_load_balancers: Option<LoopbackRange>,
     /// Whether pods with the RuntimeClass handler `process` run.
     pub enable_process_runtime: bool,
-    /// Paths that are hidden from pods of the `process` runtime, in addition to the agent's own files.
+    /// Paths that are hidden from pods of the `process` runtime, with the files that they refer to.
     pub process_hidden_paths: Vec<PathBuf>,
+    /// The value of `seccompDefault` if the KubeletConfiguration does not set it.
+    pub seccomp_default: bool,
     /// Port of the kubelet API.
     pub port: u16,
     /// A `registries.yaml` in k3s' format.

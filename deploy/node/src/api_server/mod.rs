@@ -4,9 +4,10 @@
 //! `start` starts the server.
 
 mod options;
+mod signing_keys;
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -33,7 +34,7 @@ use rustls::client::ResolvesClientCert;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-pub use self::options::{Audit, Options, Signing};
+pub use self::options::{Audit, AuditPolicy, Options, Signing};
 use crate::{
     files::{Pair, read, reloading_certificate},
     systemd,
@@ -64,14 +65,6 @@ fn identity(pair: &Pair) -> Result<Arc<dyn ResolvesClientCert>> {
     Ok(reloading_certificate(pair)?)
 }
 
-fn keys(own: &Path, others: &[PathBuf]) -> Result<Keys> {
-    let mut keys = Keys::from_pem(&read(own)?).context("ServiceAccount key")?;
-    for path in others {
-        keys = keys.trusting(&read(path)?).with_context(|| format!("ServiceAccount key {}", path.display()))?;
-    }
-    Ok(keys)
-}
-
 /// Connects to an external signer, and caps the token lifetime at the maximum that the signer supports.
 async fn external_keys(
     socket: &Path,
@@ -97,7 +90,7 @@ async fn external_keys(
 impl Options {
     pub(crate) fn prepare(self) -> Result<Prepared> {
         let keys = match &self.signing {
-            Signing::Local { key, others } => Some(keys(key, others)?),
+            Signing::Local { key, others } => Some(signing_keys::load(key.clone(), others.clone())?),
             Signing::External(_) => None,
         };
         let client_authority = self.client_ca.as_deref().map(read).transpose()?.unwrap_or_default();
@@ -120,12 +113,14 @@ impl Options {
             identity: self.proxy_client.as_ref().map(identity).transpose()?,
             front_proxy,
         };
-        let authority = self.kubelet_ca.as_deref().map(read).transpose()?;
-        let trusted = authority.as_deref().map_or(outbound::tls::Trust::Anyone, outbound::tls::Trust::Authorities);
         let shown = self.kubelet_client.as_ref().map(identity).transpose()?;
-        let kubelet = KubeletClient::new(trusted, shown).map_err(anyhow::Error::msg).context("kubelet client certificate")?;
-        let policy = |audit: &Audit| {
-            audit::Policy::parse(&read(&audit.policy)?).with_context(|| format!("read {}", audit.policy.display()))
+        let kubelet = match &self.kubelet_ca {
+            Some(path) => KubeletClient::with_ca_file(path.clone(), shown).with_context(|| format!("read {}", path.display()))?,
+            None => KubeletClient::new(outbound::tls::Trust::Anyone, shown).map_err(anyhow::Error::msg)?,
+        };
+        let policy = |audit: &Audit| match &audit.policy {
+            AuditPolicy::File(path) => audit::Policy::parse(&read(path)?).with_context(|| format!("read {}", path.display())),
+            AuditPolicy::BuiltIn(policy) => Ok(policy.clone()),
         };
         let policy = self.audit.as_ref().map(policy).transpose()?;
         Ok(Prepared { options: self, tls, keys, trust, kubelet, policy })

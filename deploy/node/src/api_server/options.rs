@@ -55,10 +55,15 @@ pub enum Signing {
     External(PathBuf),
 }
 
+/// The source of the audit Policy.
+pub enum AuditPolicy {
+    File(PathBuf),
+    BuiltIn(audit::Policy),
+}
+
 /// Audit logging.
 pub struct Audit {
-    /// Path of the audit Policy.
-    pub policy: PathBuf,
+    pub policy: AuditPolicy,
     /// The log file backend.
     pub log_file: Option<audit::FileSettings>,
     /// The webhook backend.

@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::Context;
+use kontiki_client::events::{EventType, ObjectReference};
 use kontiki_shim::protocol::{ContainerStatus, PROCESSES, Request, StartContainer};
 
 use super::{
@@ -35,7 +36,7 @@ const KILL_DEADLINE: Duration = Duration::from_secs(30);
 
 impl Embedded {
     /// Creates a container's record, cgroup, rootfs and OCI configuration.
-    pub(super) async fn make_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError> {
+    pub(super) async fn make_container(&self, sandbox_id: &str, mut config: ContainerConfig) -> Result<String, RuntimeError> {
         let sandbox =
             self.shared.state.sandbox(sandbox_id).ok_or_else(|| RuntimeError::NotFound(format!("sandbox {sandbox_id}")))?;
         let image = if sandbox.runs_processes {
@@ -45,6 +46,7 @@ impl Embedded {
             let image = self.shared.options.images.find(&config.image);
             image.ok_or_else(|| RuntimeError::NotFound(format!("image {}", config.image)))?
         };
+        self.apply_default_apparmor(&sandbox, &mut config).await;
         let id = names::identifier();
         let record = ContainerRecord {
             id: id.clone(),
@@ -80,6 +82,29 @@ impl Embedded {
             }
         }
         Ok(id)
+    }
+
+    /// Sets the default AppArmor profile where it applies. Many minimal installations have AppArmor but no parser, so a profile
+    /// that cannot be loaded is a warning.
+    async fn apply_default_apparmor(&self, sandbox: &SandboxRecord, config: &mut ContainerConfig) {
+        if !apparmor::uses_default(config) || !apparmor::is_enabled() {
+            return;
+        }
+        let Err(error) = apparmor::load_default(config.apparmor_requested).await else {
+            config.apparmor = apparmor::DEFAULT_NAME.to_owned();
+            return;
+        };
+        let pod = ObjectReference {
+            api_version: "v1".to_owned(),
+            kind: "Pod".to_owned(),
+            namespace: sandbox.pod_namespace.clone(),
+            name: sandbox.pod_name.clone(),
+            uid: sandbox.pod_uid.clone(),
+            field_path: String::new(),
+        };
+        let message = format!("Container {} runs unconfined: cannot load the default AppArmor profile: {error:#}", config.name);
+        tracing::warn!(namespace = pod.namespace, pod = pod.name, "{message}");
+        self.shared.options.recorder.event(&pod, EventType::Warning, "AppArmorUnavailable", message);
     }
 
     fn build_container(

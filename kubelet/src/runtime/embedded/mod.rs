@@ -90,7 +90,7 @@ pub struct Options {
     pub flushes: watch::Receiver<()>,
     /// CNI plugins that connect new pods instead of the built-in pod network.
     pub cni: Option<cni::Options>,
-    /// Records events for CNI plugin failures that are not returned to a caller.
+    /// Records events for CNI and AppArmor failures that are not returned to a caller.
     pub recorder: Recorder,
     /// The cluster DNS address, which is served on every node.
     pub cluster_dns: Ipv4Addr,

@@ -15,7 +15,8 @@ const EXPIRY_WARNING: SignedDuration = SignedDuration::from_hours(7 * 24);
 const DRAIN: &str =
     "fix the cause, which the node notices by itself; until then `kontiki drain NODE --ignore-daemonsets` moves its pods";
 /// The conditions that are a problem when they are true: type, description and remedy.
-const CONDITIONS: [(&str, &str, &str); 9] = [
+const CONDITIONS: [(&str, &str, &str); 11] = [
+    (conditions::APPARMOR, "pods that request AppArmor run unconfined", "install apparmor_parser, then recreate the pods"),
     (conditions::DETECTOR, "the node cannot detect failed nodes", "stop the program that has the port"),
     (
         "MemoryPressure",
@@ -32,6 +33,7 @@ const CONDITIONS: [(&str, &str, &str); 9] = [
         "the DNS server cannot apply its ConfigMap",
         "correct it, or return to the defaults with `kontiki delete configmap kube-dns -n kube-system`",
     ),
+    (conditions::REVOCATIONS, "cannot save the list of revoked certificates", "make its data directory writable"),
     (conditions::RENEWAL, "cannot renew its certificate", "fix the cause, then run `kontiki cert rotate`"),
 ];
 
@@ -127,7 +129,10 @@ impl<'a> Diagnosis<'a> {
         let expected = observed.host.iter().filter(|_| observed.objects.is_some()).flat_map(|host| &host.nodes);
         for name in expected.map(|one| one.name.as_str()) {
             if !self.down.contains(name) && observed.nodes().iter().all(|node| node.metadata.name != name) {
-                self.add_down("NodeDown", name, &format!("{name} is not registered"), format!("see {}", self.log_command(name)));
+                let cluster = observed.host.as_ref().map_or("", |host| host.name.as_str());
+                let remedy =
+                    format!("if its Node was deleted, `kontiki up --name {cluster}`; otherwise see {}", self.log_command(name));
+                self.add_down("NodeDown", name, &format!("{name} is not registered"), remedy);
             }
         }
     }
