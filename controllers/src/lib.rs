@@ -65,6 +65,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kontiki_client::{Client, leader};
+use kontiki_host::reload::Reloading;
 use tokio_util::sync::CancellationToken;
 
 pub use self::all::names;
@@ -76,10 +77,10 @@ pub struct Options {
     pub client: Client,
     /// Unique holder identity for leader election.
     pub identity: String,
-    /// The API server's CA certificate, in PEM.
-    pub root_ca: String,
-    /// Signs CSRs. Without it, no certificates are issued.
-    pub signer: Option<std::sync::Arc<certificates::Signer>>,
+    /// The API server's CA certificates, in PEM.
+    pub root_ca: std::sync::Arc<Reloading<String>>,
+    /// The CAs that sign CSRs.
+    pub signers: certificates::Signers,
     /// Cluster CIDRs from which nodes get their pod CIDRs: one, or one per IP family.
     pub pod_networks: Vec<node_ipam::Network>,
     /// How long an auto-generated ServiceAccount token Secret may go unused before it is cleaned up.

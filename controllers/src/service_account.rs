@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use futures::future::BoxFuture;
 use kontiki_api::resources::{CONFIG_MAPS, SERVICE_ACCOUNTS};
 use kontiki_client::{Error, Patch, reflector::ObjectKey};
+use kontiki_host::reload::POLL;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -48,8 +49,22 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::enqueue_changed(&context.namespaces, &queue);
     let (accounts, maps) = (Arc::clone(&queue), Arc::clone(&queue));
     context.service_accounts.on_version(move |account| accounts.add(ObjectKey::new("", account.metadata.namespace.clone())));
+    let republish = enqueue_on_new_ca(Arc::clone(context), context.options.root_ca.now(), Arc::clone(&queue));
+    tokio::spawn(cancel.clone().run_until_cancelled_owned(republish));
     context.config_maps.on_version(move |map| maps.add(ObjectKey::new("", map.metadata.namespace.clone())));
     run::controller(context, &queue, "serviceaccount", cancel, reconcile)
+}
+
+/// Enqueues every namespace whenever the CA file changes.
+async fn enqueue_on_new_ca(context: Arc<Context>, mut published: Arc<String>, queue: run::Queue) {
+    loop {
+        tokio::time::sleep(POLL).await;
+        let current = context.options.root_ca.now();
+        if current != published {
+            published = current;
+            context.namespaces.list().iter().for_each(|namespace| queue.add(namespace.metadata.key()));
+        }
+    }
 }
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
@@ -73,7 +88,8 @@ async fn create_service_account(context: &Context, namespace: &str) -> Result<()
 
 async fn publish_root_ca(context: &Context, name: &str) -> Result<(), Error> {
     let client = context.client().for_controller(ROOT_CA_PUBLISHER);
-    let certificate = &context.options.root_ca;
+    let root_ca = context.options.root_ca.recent();
+    let certificate: &String = &root_ca;
     match context.config_maps.get(name, ROOT_CA) {
         Some(found) if found.data.certificate == *certificate => {}
         Some(_) => {

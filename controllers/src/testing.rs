@@ -157,8 +157,8 @@ fn options(api: Arc<Api>) -> Options {
     Options {
         client: Client::new(api, "test"),
         identity: "test".to_owned(),
-        root_ca: String::new(),
-        signer: None,
+        root_ca: Arc::new(kontiki_host::reload::Reloading::fixed(String::new())),
+        signers: crate::certificates::Signers::default(),
         pod_networks: Vec::new(),
         legacy_token_clean_up_period: Duration::ZERO,
         vertical_autoscaler: None,

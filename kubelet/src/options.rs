@@ -68,8 +68,13 @@ pub struct Options {
     pub listen: SocketAddr,
     /// The serving certificate of the kubelet's API.
     pub certificate: Certificate,
-    /// The CA for verifying client certificates.
-    pub client_ca_pem: String,
+    /// The files of the node's certificate and the cluster's CA. Pods get new tokens when one changes, because a CA rotation also
+    /// replaces the ServiceAccount key.
+    pub credential_files: Vec<PathBuf>,
+    /// The file with the CAs that verify client certificates. It is reloaded when it changes.
+    pub client_ca: PathBuf,
+    /// The file that keeps the cluster's list of revoked client certificates across restarts.
+    pub revocations: PathBuf,
     /// The node's own `/etc/resolv.conf`.
     pub node_resolv_conf: String,
     /// The flags that the process runs with, for `/flagz`.
@@ -105,6 +110,13 @@ pub enum Error {
     /// A certificate or key is unusable.
     #[error("the kubelet's certificate cannot be used: {0}")]
     Tls(String),
+    /// The saved list of revoked certificates is unreadable.
+    #[error("cannot read {path}; remove it to accept revoked certificates until a server responds")]
+    Revocations {
+        path: PathBuf,
+        #[source]
+        source: std::io::Error,
+    },
     /// The access records of private images cannot be read.
     #[error("cannot read the image access records; remove image_access.json if the node has no private images")]
     ImageAccess(#[source] std::io::Error),

@@ -105,7 +105,7 @@ async fn send(
     let target = &remote.target;
     request.headers_mut().insert(header::HOST, target.host_header()?);
     let first = addresses.first().map_or("", String::as_str);
-    let server = Server::of(first, target, None);
+    let server = Server::of(first, target, None).presenting(&tls);
     // Upgrades get a dedicated connection: if one is rejected, bytes that the backend left unread would be parsed as the next
     // request.
     let is_alone = request.headers().contains_key(header::CONNECTION);
@@ -142,7 +142,7 @@ async fn send(
     let answer = wait_while_reachable(&address, open.sender.send_request(request)).await.ok_or(LOST)?;
     let answer = answer.map_err(|error| outbound::transport_error(&error))?;
     if !is_alone {
-        connections.keep_when_read(Server::of(&address, target, None), open);
+        connections.keep_when_read(server.at(address), open);
     }
     Ok(answer)
 }

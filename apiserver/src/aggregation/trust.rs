@@ -9,11 +9,15 @@ use std::sync::Arc;
 use kontiki_api::resources::{CONFIG_MAPS, ResourceKey};
 use rustls::client::ResolvesClientCert;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 use crate::auth::{FrontProxy, certificate::Tls};
 
 /// The ConfigMap in `kube-system` that aggregated API servers read.
 pub const CONFIG_MAP: &str = "extension-apiserver-authentication";
+/// Prefix of the annotations in which each server lists the CAs that it has published, so that it can withdraw them, also after a
+/// restart.
+const PUBLISHED_BY: &str = "published-cas.kontiki.io/";
 
 /// Authentication settings shared with aggregated API servers.
 #[derive(Clone, Debug, Default)]
@@ -37,9 +41,9 @@ impl Trust {
         }
     }
 
-    /// The minimum required contents of the ConfigMap.
+    /// The minimum required contents of the ConfigMap. `server` distinguishes this server from the others.
     #[must_use]
-    pub fn config_map(&self) -> (ResourceKey, Value) {
+    pub fn config_map(&self, server: &str) -> (ResourceKey, Value) {
         let mut data = json!({});
         if !self.client_authority.is_empty() {
             data["client-ca-file"] = json!(self.client_authority);
@@ -56,7 +60,14 @@ impl Trust {
             let prefixes = headers.extra_prefixes.iter().map(|prefix| canonical(prefix)).collect();
             data["requestheader-extra-headers-prefix"] = list(prefixes);
         }
-        let metadata = json!({ "name": CONFIG_MAP, "namespace": "kube-system" });
+        let mut published = Vec::new();
+        for (key, value) in data.as_object().into_iter().flatten() {
+            published
+                .extend(certificates(value.as_str().unwrap_or_default()).map(|certificate| digest(&[key.as_str(), certificate])));
+        }
+        let annotation = format!("{PUBLISHED_BY}{}", digest(&[server]));
+        let annotations = json!({ annotation: published.join(",") });
+        let metadata = json!({ "name": CONFIG_MAP, "namespace": "kube-system", "annotations": annotations });
         (CONFIG_MAPS, json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data }))
     }
 }
@@ -70,34 +81,40 @@ fn canonical(name: &str) -> String {
     name.split('-').map(capital).collect::<Vec<_>>().join("-")
 }
 
-/// Adds missing CAs and names to an existing ConfigMap, keeping the entries of other servers. Returns `None` if nothing changes.
+/// Adds missing CAs and names to an existing ConfigMap, and removes the CAs that this server published and has stopped trusting.
+/// Keeps the entries of other servers. Returns `None` if nothing changes.
 #[must_use]
 pub fn reconciled(found: &Value, wanted: &Value) -> Option<Value> {
     let mut object = found.clone();
-    if !object["data"].is_object() {
-        object["data"] = json!({});
+    let mut published = "";
+    for (key, value) in wanted["metadata"]["annotations"].as_object().into_iter().flatten() {
+        published = found["metadata"]["annotations"][key].as_str().unwrap_or_default();
+        object["metadata"]["annotations"][key] = value.clone();
     }
     for (key, value) in wanted["data"].as_object().into_iter().flatten() {
         let (own, wanted) = (found["data"][key].as_str().unwrap_or_default(), value.as_str().unwrap_or_default());
-        let joined = if key.ends_with("-ca-file") { with_certificates(own, wanted) } else { with_names(own, wanted) };
+        let was_published = |certificate: &str| published.contains(&digest(&[key.as_str(), certificate]));
+        let joined =
+            if key.ends_with("-ca-file") { with_certificates(own, wanted, was_published) } else { with_names(own, wanted) };
         object["data"][key] = json!(joined);
     }
     (object != *found).then_some(object)
 }
 
-fn with_certificates(own: &str, wanted: &str) -> String {
+fn digest(parts: &[&str]) -> String {
+    hex::encode(&Sha256::digest(parts.concat())[..8])
+}
+
+/// The PEM blocks of a bundle.
+fn certificates(bundle: &str) -> impl Iterator<Item = &str> {
     const END: &str = "-----END CERTIFICATE-----";
-    let mut all = own.to_owned();
-    for certificate in wanted.split_inclusive(END).filter(|text| text.contains(END)) {
-        if !own.contains(certificate.trim()) {
-            all = format!(
-                "{}{}\n",
-                if all.is_empty() { String::new() } else { format!("{}\n", all.trim_end()) },
-                certificate.trim()
-            );
-        }
-    }
-    all
+    bundle.split_inclusive(END).filter(|text| text.contains(END)).map(str::trim)
+}
+
+fn with_certificates(own: &str, wanted: &str, was_published: impl Fn(&str) -> bool) -> String {
+    let kept = certificates(own).filter(|&certificate| wanted.contains(certificate) || !was_published(certificate));
+    let all: Vec<&str> = kept.chain(certificates(wanted).filter(|&certificate| !own.contains(certificate))).collect();
+    if certificates(own).eq(all.iter().copied()) { own.to_owned() } else { all.join("\n") + "\n" }
 }
 
 fn with_names(own: &str, wanted: &str) -> String {
@@ -121,7 +138,7 @@ mod tests {
         let (authority, allowed_names) = (certificate("front"), vec!["front-proxy-client".to_owned()]);
         let front_proxy = Some(Arc::new(FrontProxy { authority, allowed_names, ..FrontProxy::default() }));
         let trust = Trust { client_authority: certificate("client"), identity: None, front_proxy };
-        let (_, wanted) = trust.config_map();
+        let (_, wanted) = trust.config_map("a");
         assert_eq!(wanted["data"]["requestheader-username-headers"], "[\"X-Remote-User\"]");
         assert_eq!(wanted["data"]["requestheader-extra-headers-prefix"], "[\"X-Remote-Extra-\"]");
         assert_eq!(wanted["data"]["requestheader-allowed-names"], "[\"front-proxy-client\"]");
@@ -135,5 +152,18 @@ mod tests {
         assert_eq!(repaired["data"]["requestheader-allowed-names"], "[\"mine\",\"front-proxy-client\"]");
         assert_eq!(repaired["data"]["requestheader-group-headers"], "[\"X-Remote-Group\"]");
         assert_eq!(reconciled(&repaired, &wanted), None, "reconciliation is idempotent");
+    }
+
+    #[test]
+    fn server_withdraws_only_the_cas_that_it_published() {
+        let bundle = |names: &[&str]| names.iter().copied().map(certificate).collect::<String>();
+        let wanted =
+            |server: &str, names: &[&str]| Trust { client_authority: bundle(names), ..Trust::default() }.config_map(server).1;
+        let both = reconciled(&wanted("b", &["other"]), &wanted("a", &["old", "new"])).unwrap();
+        assert_eq!(both["data"]["client-ca-file"], bundle(&["other", "old", "new"]));
+        let rotated = reconciled(&both, &wanted("a", &["new"])).unwrap();
+        assert_eq!(rotated["data"]["client-ca-file"], bundle(&["other", "new"]));
+        let restored = reconciled(&rotated, &wanted("b", &["other", "old"])).unwrap();
+        assert_eq!(reconciled(&restored, &wanted("a", &["new"])), None, "another server may go on publishing the CA");
     }
 }

@@ -12,6 +12,7 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use jsonwebtoken::{Algorithm, EncodingKey, Header, Validation};
+use kontiki_host::reload::Reloading;
 use parking_lot::Mutex;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer, pem::PemObject};
 use serde::{Serialize, de::DeserializeOwned};
@@ -57,6 +58,8 @@ enum Signing {
     /// A local signing key. The first public key is its counterpart; the others verify tokens signed with previous keys.
     Local(EncodingKey, Arc<Vec<PublicKey>>),
     Elsewhere(Arc<Signer>),
+    /// Local keys that follow their files. Each version has its own cache of verified tokens.
+    Files(Reloading<Keys>),
 }
 
 /// Cached claims of the tokens verified with the key set that `since` identifies.
@@ -90,6 +93,12 @@ impl Keys {
         Self { signing: Signing::Elsewhere(signer), verified: Mutex::default() }
     }
 
+    /// Uses the local keys that `files` holds at each call.
+    #[must_use]
+    pub fn of_files(files: Reloading<Self>) -> Self {
+        Self { signing: Signing::Files(files), verified: Mutex::default() }
+    }
+
     /// Also trusts the public or private keys in `pem` for verification.
     pub fn trusting(mut self, pem: &[u8]) -> Result<Self, KeyError> {
         let more = PublicKey::all(pem)?;
@@ -109,6 +118,7 @@ impl Keys {
     fn public(&self) -> (Arc<Vec<PublicKey>>, Option<Instant>) {
         match &self.signing {
             Signing::Local(_, public) => (Arc::clone(public), None),
+            Signing::Files(files) => files.recent().public(),
             Signing::Elsewhere(signer) => {
                 let known = signer.known();
                 (known.keys, Some(known.since))
@@ -118,7 +128,11 @@ impl Keys {
 
     /// Signs claims with the local key.
     fn encode(&self, claims: &impl Serialize) -> Result<String, KeyError> {
-        let Signing::Local(key, public) = &self.signing else { return Err(KeyError::External) };
+        let (key, public) = match &self.signing {
+            Signing::Local(key, public) => (key, public),
+            Signing::Files(files) => return files.now().encode(claims),
+            Signing::Elsewhere(_) => return Err(KeyError::External),
+        };
         let own = public.first().ok_or(KeyError::Unsupported)?;
         let header = Header { kid: Some(own.id.clone()), typ: None, ..Header::new(own.algorithm) };
         Ok(jsonwebtoken::encode(&header, claims, key)?)
@@ -130,7 +144,7 @@ impl Keys {
     /// Signing failed; the message matches kube-apiserver's.
     pub async fn issue(&self, claims: &Claims) -> Result<String, String> {
         match &self.signing {
-            Signing::Local(..) => self.encode(claims).map_err(|error| error.to_string()),
+            Signing::Local(..) | Signing::Files(_) => self.encode(claims).map_err(|error| error.to_string()),
             Signing::Elsewhere(signer) => signer.sign(claims).await,
         }
     }
@@ -169,6 +183,9 @@ impl Keys {
         if token.len() > TOKEN_BYTES_MAX {
             return None;
         }
+        if let Signing::Files(files) = &self.signing {
+            return files.recent().verify(token);
+        }
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
         let (public, since) = self.public();
         if let Some(claims) = self.verified.lock().of(since, &hash) {
@@ -194,7 +211,7 @@ impl Keys {
     #[must_use]
     pub fn published_for(&self) -> Duration {
         match &self.signing {
-            Signing::Local(..) => PUBLISHED_FOR,
+            Signing::Local(..) | Signing::Files(_) => PUBLISHED_FOR,
             Signing::Elsewhere(signer) => {
                 let known = signer.known();
                 known.life.saturating_sub(known.since.elapsed())

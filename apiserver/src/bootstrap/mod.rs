@@ -9,6 +9,7 @@ mod identity;
 pub(crate) mod node_grant;
 mod restore;
 pub(crate) mod roles;
+mod trust;
 mod vertical_autoscaler;
 
 use std::{sync::Arc, time::Duration};
@@ -62,9 +63,6 @@ async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: Cancellat
     handle.set_bootstrapped();
     let node_ports = repair::Metrics::default();
     node_ports.register(&mut handle.server().metrics.lock());
-    // Readiness does not wait for this ConfigMap: only aggregated API servers need it, and an unavailable webhook could block the
-    // write.
-    let (key, trust) = options.trust.config_map();
     // Remove this server from the endpoints as soon as shutdown starts, while it still serves requests.
     let ending = cancel.child_token();
     let leave = async {
@@ -73,10 +71,10 @@ async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: Cancellat
     };
     tokio::join!(
         leave,
-        ensure_until_done(&handle, &key, &trust, &cancel),
+        cancel.run_until_cancelled(trust::publish(&handle, &tls)),
         endpoints::run(handle.clone(), ending.clone()),
         identity::run(handle.clone(), cancel.clone()),
-        restore::run(handle.clone(), tls, cancel.clone()),
+        restore::run(handle.clone(), cancel.clone()),
         repair::run(handle.clone(), node_ports, cancel.clone()),
         token_tracking::run(handle.clone(), cancel.clone()),
         dangling::run(handle.server(), cancel.clone()),

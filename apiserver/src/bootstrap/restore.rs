@@ -1,9 +1,8 @@
 //! Recreates essential objects after deletion: `kubectl delete services --all` also deletes the `kubernetes` Service.
 //!
-//! In: the cache and the current CAs. Out: missing objects are recreated, and added CAs are published to aggregated API servers.
-//! Other modifications are repaired when a server starts.
+//! In: the cache. Out: missing objects are recreated. Other modifications are repaired when a server starts.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use kontiki_api::{
     object::meta,
@@ -16,27 +15,16 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::{ensure, steps};
-use crate::{
-    auth::certificate::ReloadingTls,
-    service::{Handle, Options},
-};
+use crate::service::{Handle, Options};
 
 /// Interval between checks.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Periodically recreates missing objects until cancelled.
-pub async fn run(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) {
-    let options = &handle.server().options;
-    let (objects, mut trust_map) = (objects(options), options.trust.config_map());
+pub async fn run(handle: Handle, cancel: CancellationToken) {
+    let objects = objects(&handle.server().options);
     while cancel.run_until_cancelled(tokio::time::sleep(PERIOD.mul_f64(rand::random_range(0.9..1.1)))).await.is_some() {
         cancel.run_until_cancelled(restore_missing(&handle, &objects)).await;
-        let trusted = options.trust.renewed(&tls.now()).config_map();
-        if trusted == trust_map && is_there(&handle, &trusted) {
-            continue;
-        }
-        if cancel.run_until_cancelled(make(&handle, &trusted)).await == Some(true) {
-            trust_map = trusted;
-        }
     }
 }
 
@@ -58,16 +46,14 @@ async fn restore_missing(handle: &Handle, objects: &[(ResourceKey, Value)]) {
     }
 }
 
-/// Creates or reconciles an object, and returns whether that succeeded.
-async fn make(handle: &Handle, (key, object): &(ResourceKey, Value)) -> bool {
-    let made = ensure(handle, key, object).await;
-    match &made {
+/// Creates or reconciles an object.
+async fn make(handle: &Handle, (key, object): &(ResourceKey, Value)) {
+    match ensure(handle, key, object).await {
         Ok(()) => tracing::info!(kind = key.kind, name = meta::name(object), "restored a bootstrap object"),
         Err(message) => {
             tracing::debug!(kind = key.kind, name = meta::name(object), message, "cannot restore a bootstrap object");
         }
     }
-    made.is_ok()
 }
 
 fn is_there(handle: &Handle, (key, object): &(ResourceKey, Value)) -> bool {

@@ -7,7 +7,7 @@
 mod log_query;
 mod log_socket;
 
-use std::sync::Arc;
+use std::{io, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
@@ -20,6 +20,7 @@ use kontiki_api::{
     resources::{NODES, PODS, ResourceKey},
     status::Status,
 };
+use kontiki_host::reload::Reloading;
 use rustls::{client::ResolvesClientCert, pki_types::ServerName};
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -46,7 +47,7 @@ const REFUSAL_BYTES_MAX: usize = 64 * 1024;
 
 /// Connects to kubelets.
 pub struct KubeletClient {
-    connector: TlsConnector,
+    connector: Reloading<TlsConnector>,
     /// Like `connector`, but skips server certificate verification.
     unverified: TlsConnector,
 }
@@ -55,17 +56,30 @@ impl KubeletClient {
     /// Creates a client that verifies kubelets according to `trust` and presents the optional client certificate `identity`.
     pub fn new(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -> Result<Self, String> {
         let connector = |trust| tls::config(trust, identity.clone()).map(TlsConnector::from);
-        Ok(Self { connector: connector(trust)?, unverified: connector(Trust::Anyone)? })
+        Ok(Self { connector: Reloading::fixed(connector(trust)?), unverified: connector(Trust::Anyone)? })
+    }
+
+    /// Like [`Self::new`], but verifies kubelets against the CAs that the file `path` holds at each connection.
+    ///
+    /// # Errors
+    /// The file is unreadable or has no usable certificate.
+    pub fn with_ca_file(path: PathBuf, identity: Option<Arc<dyn ResolvesClientCert>>) -> io::Result<Self> {
+        let unverified = TlsConnector::from(tls::config(Trust::Anyone, identity.clone()).map_err(io::Error::other)?);
+        let connector = Reloading::new(vec![path.clone()], move || -> io::Result<TlsConnector> {
+            let pem = std::fs::read(&path)?;
+            tls::config(Trust::Authorities(&pem), identity.clone()).map(TlsConnector::from).map_err(io::Error::other)
+        })?;
+        Ok(Self { connector, unverified })
     }
 
     /// A client that skips certificate verification, for `insecureSkipTLSVerifyBackend`.
     fn unverified(&self) -> Self {
-        Self { connector: self.unverified.clone(), unverified: self.unverified.clone() }
+        Self { connector: Reloading::fixed(self.unverified.clone()), unverified: self.unverified.clone() }
     }
 
     /// The TLS connector for kubelets, including the client certificate.
     pub fn connector(&self) -> TlsConnector {
-        self.connector.clone()
+        TlsConnector::clone(&self.connector.now())
     }
 
     /// Sends a GET to a kubelet and reads the whole response body within `deadline`.
@@ -96,7 +110,7 @@ impl KubeletClient {
             let stream = TcpStream::connect((address, port)).await.map_err(refused)?;
             prepare(&stream);
             let name = ServerName::try_from(address.to_owned()).map_err(|error| error.to_string())?;
-            self.connector.connect(name, stream).await.map_err(|error| tls::reason(&error))
+            self.connector().connect(name, stream).await.map_err(|error| tls::reason(&error))
         };
         let connected = tokio::time::timeout(CONNECT_DEADLINE, connect).await;
         let stream = connected.unwrap_or_else(|_| Err(dial("i/o timeout")))?;
@@ -417,5 +431,18 @@ mod tests {
         assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), "container not found (\"c\")");
         let odd = relay_rejection(refused(200).unwrap()).await.unwrap_err();
         assert_eq!(odd.message, "Internal error occurred: invalid upgrade response: status code 200");
+    }
+
+    #[tokio::test]
+    async fn client_follows_its_ca_file() {
+        let log = |_| async { Response::new(Full::new(Bytes::from("a line"))) };
+        let (kubelet, other) = (Extension::start(&["localhost"], None, log).await, Authority::new().certificate);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), &other).unwrap();
+        let client = KubeletClient::with_ca_file(file.path().to_owned(), None).unwrap();
+        for (bundle, is_trusted) in [(format!("{other}{}", kubelet.authority.certificate), true), (other, false)] {
+            std::fs::write(file.path(), bundle).unwrap();
+            assert_eq!(client.get("localhost", kubelet.port, "/", 100, CONNECT_DEADLINE).await.is_ok(), is_trusted);
+        }
     }
 }

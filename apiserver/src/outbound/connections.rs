@@ -42,6 +42,20 @@ impl Server {
         let shown = identity.map(|identity| identity.certificate.clone()).unwrap_or_default();
         Self { address: address.to_owned(), host, authorities, insecure: target.insecure, client_certificate: shown }
     }
+
+    /// Sets the client certificate to the one that `tls` presents at this time, so that a renewal ends the reuse of connections.
+    #[must_use]
+    pub fn presenting(self, tls: &ClientConfig) -> Self {
+        let identity = tls.client_auth_cert_resolver.resolve(&[], &[]);
+        let leaf = identity.as_ref().and_then(|identity| identity.cert.first());
+        Self { client_certificate: leaf.map(|leaf| leaf.to_vec()).unwrap_or_default(), ..self }
+    }
+
+    /// The key for another address of the same target.
+    #[must_use]
+    pub fn at(self, address: String) -> Self {
+        Self { address, ..self }
+    }
 }
 
 /// An open HTTP/1.1 connection, which serves one request at a time.

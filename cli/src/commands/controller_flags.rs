@@ -50,6 +50,7 @@ impl ControllerFlags {
         let masks = node_ipam::Masks { v4: self.node_cidr_mask_size, v6: self.node_cidr_mask_size_ipv6 };
         Ok(ControllerOptions {
             signing_ca,
+            kubelet_serving_ca: None,
             pod_networks: node_ipam::networks(cluster_cidr, masks).map_err(anyhow::Error::msg)?,
             legacy_token_clean_up_period: Duration::from_secs(self.legacy_service_account_token_clean_up_period_hours * 3600),
             vertical_autoscaler: vpa.settings()?,

@@ -71,6 +71,14 @@ pub struct ControllersArguments {
     /// Private key for --cluster-signing-cert-file
     #[arg(long, value_name = "FILE", requires = "cluster_signing_cert_file", env = "KONTIKI_CLUSTER_SIGNING_KEY_FILE")]
     cluster_signing_key_file: Option<PathBuf>,
+    /// CA certificate that signs kubernetes.io/kubelet-serving requests [default: --cluster-signing-cert-file]
+    #[arg(long, value_name = "FILE", requires = "cluster_signing_kubelet_serving_key_file")]
+    #[arg(env = "KONTIKI_CLUSTER_SIGNING_KUBELET_SERVING_CERT_FILE")]
+    cluster_signing_kubelet_serving_cert_file: Option<PathBuf>,
+    /// Private key for --cluster-signing-kubelet-serving-cert-file
+    #[arg(long, value_name = "FILE", requires = "cluster_signing_kubelet_serving_cert_file")]
+    #[arg(env = "KONTIKI_CLUSTER_SIGNING_KUBELET_SERVING_KEY_FILE")]
+    cluster_signing_kubelet_serving_key_file: Option<PathBuf>,
     /// The cluster's pod CIDR, or IPV4_CIDR,IPV6_CIDR for dual-stack; each node gets a range of it
     #[arg(long, default_value = "10.244.0.0/16", env = "KONTIKI_CLUSTER_CIDR")]
     cluster_cidr: String,
@@ -92,7 +100,9 @@ pub fn run_controllers(arguments: &ControllersArguments) -> Result<()> {
     super::start_logging();
     let options = arguments.common.options(arguments.secure_port)?;
     let signing_ca = arguments.cluster_signing_cert_file.clone().zip(arguments.cluster_signing_key_file.clone());
-    let controllers = arguments.controllers.options(&arguments.cluster_cidr, signing_ca, &arguments.vpa)?;
+    let mut controllers = arguments.controllers.options(&arguments.cluster_cidr, signing_ca, &arguments.vpa)?;
+    let node_ca = arguments.cluster_signing_kubelet_serving_cert_file.clone();
+    controllers.kubelet_serving_ca = node_ca.zip(arguments.cluster_signing_kubelet_serving_key_file.clone());
     let root_ca = arguments.root_ca_file.as_deref();
     super::runtime()?.block_on(async { standalone::run_controllers(options, controllers, root_ca, super::until_signal()?).await })
 }

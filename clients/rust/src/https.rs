@@ -1,17 +1,22 @@
 //! The HTTPS transport to one or more API servers. It fails over to the next server when one does not respond.
+//!
+//! A connection keeps the certificates of its handshake. So the first request after a change of the client certificate or the CAs
+//! starts a new pool and ends the watches of the old one, which their callers resume. Other requests in flight finish.
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::StreamExt;
 use http::{HeaderValue, Request, Response, StatusCode, Uri, header, request::Parts};
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use hyper::body::Incoming;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
     rt::TokioTimer,
 };
+use kontiki_host::reload::Reloading;
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig, RootCertStore,
@@ -56,11 +61,14 @@ type Connecting = <Connector as Service<Uri>>::Future;
 /// A connector bounded by `HANDSHAKE_DEADLINE`.
 type TimeoutConnector = MapFuture<Connector, fn(Connecting) -> Connecting>;
 
-/// A connection pool, and the client certificate that was current when it was created.
+/// A connection pool, and the connector and client certificate that were current when it was created.
 struct Pool {
     client: Client<TimeoutConnector, Full<Bytes>>,
+    connector: Arc<Connector>,
     certificate: Option<Arc<CertifiedKey>>,
     executor: Executor,
+    /// Cancelled when a pool with newer certificates replaces this one.
+    outdated: CancellationToken,
 }
 
 /// Runs the tasks of connections. Cancelling the token closes them.
@@ -75,7 +83,7 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Execut
 
 /// A [`Transport`] with pooled HTTPS connections to a cluster's API servers.
 pub struct HttpsTransport {
-    connector: Connector,
+    connector: Reloading<Connector>,
     identity: Option<Arc<dyn ResolvesClientCert>>,
     pool: Mutex<Arc<Pool>>,
     servers: Servers,
@@ -83,7 +91,7 @@ pub struct HttpsTransport {
 }
 
 impl Pool {
-    fn new(connector: Connector, certificate: Option<Arc<CertifiedKey>>, executor: Executor) -> Self {
+    fn new(connector: Arc<Connector>, certificate: Option<Arc<CertifiedKey>>, executor: Executor) -> Self {
         let client = Client::builder(executor.clone())
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
@@ -91,8 +99,8 @@ impl Pool {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .http2_keep_alive_timeout(KEEP_ALIVE)
             .http2_keep_alive_while_idle(true)
-            .build(TimeoutConnector::new(connector, with_handshake_timeout));
-        Self { client, certificate, executor }
+            .build(TimeoutConnector::new(Connector::clone(&connector), with_handshake_timeout));
+        Self { client, connector, certificate, executor, outdated: CancellationToken::new() }
     }
 }
 
@@ -108,26 +116,46 @@ fn with_handshake_timeout(connecting: Connecting) -> Connecting {
     })
 }
 
+fn connector(roots: RootCertStore, identity: Option<&Arc<dyn ResolvesClientCert>>) -> Result<Connector, Error> {
+    let tls = tls_config(roots, identity).map_err(Error::Configuration)?;
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(Some(CONNECT_DEADLINE));
+    tcp.set_keepalive(Some(KEEP_ALIVE));
+    Ok(HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_all_versions().wrap_connector(tcp))
+}
+
+fn is_watch(uri: &Uri) -> bool {
+    uri.query().is_some_and(|query| query.split('&').any(|parameter| matches!(parameter, "watch=true" | "watch=1")))
+}
+
 impl HttpsTransport {
     /// Validates the configuration. The first request connects.
     pub fn new(config: HttpsConfig) -> Result<Self, Error> {
+        let roots = root_store(&config.authority_pem).map_err(Error::Configuration)?;
+        Self::with_connector(Reloading::fixed(connector(roots, config.identity.as_ref())?), config)
+    }
+
+    /// Like [`Self::new`], but trusts the CAs in the file `path` instead of `authority_pem`, and reloads them when it changes.
+    pub fn with_ca_file(config: HttpsConfig, path: PathBuf) -> Result<Self, Error> {
+        let identity = config.identity.clone();
+        let reloading = Reloading::new(vec![path.clone()], move || -> Result<Connector, Error> {
+            let invalid = |reason: String| Error::Configuration(format!("read {}: {reason}", path.display()));
+            let pem = std::fs::read_to_string(&path).map_err(|error| invalid(error.to_string()))?;
+            let roots = root_store(&pem).map_err(invalid)?;
+            if roots.is_empty() {
+                return Err(invalid("no CA certificate in PEM".to_owned()));
+            }
+            connector(roots, identity.as_ref())
+        })?;
+        Self::with_connector(reloading, config)
+    }
+
+    fn with_connector(connector: Reloading<Connector>, config: HttpsConfig) -> Result<Self, Error> {
         let servers = Servers::parse(&config.servers)?;
-        let tls = root_store(&config.authority_pem).and_then(|roots| tls_config(roots, config.identity.as_ref()));
-        let mut connector = HttpConnector::new();
-        connector.enforce_http(false);
-        connector.set_nodelay(true);
-        connector.set_connect_timeout(Some(CONNECT_DEADLINE));
-        connector.set_keepalive(Some(KEEP_ALIVE));
-        let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls.map_err(Error::Configuration)?)
-            .https_only()
-            .enable_all_versions()
-            .wrap_connector(connector);
-        let pool = Mutex::new(Arc::new(Pool::new(
-            connector.clone(),
-            current_certificate(config.identity.as_ref()),
-            Executor::default(),
-        )));
+        let pool = Pool::new(connector.now(), current_certificate(config.identity.as_ref()), Executor::default());
+        let pool = Mutex::new(Arc::new(pool));
         Ok(Self { connector, identity: config.identity, pool, servers, token_file: config.token_file })
     }
 
@@ -141,23 +169,21 @@ impl HttpsTransport {
     /// closes all connections, so in-flight requests and watches fail with a transport error.
     pub fn disconnect_from(&self, addresses: &BTreeSet<IpAddr>) {
         if self.servers.skip(|host| host.parse().is_ok_and(|address| addresses.contains(&address))) {
-            let fresh = Pool::new(self.connector.clone(), current_certificate(self.identity.as_ref()), Executor::default());
+            let fresh = Pool::new(self.connector.now(), current_certificate(self.identity.as_ref()), Executor::default());
             std::mem::replace(&mut *self.pool.lock(), Arc::new(fresh)).executor.0.cancel();
         }
     }
 
-    /// Returns a replacement for the pool `used`, or `None` if it is current and the client certificate is unchanged.
-    fn renewed(&self, used: &Arc<Pool>) -> Option<Arc<Pool>> {
+    /// Returns the pool, after replacing it if the client certificate or the CAs have changed.
+    fn current_pool(&self) -> Arc<Pool> {
         let mut pool = self.pool.lock();
-        if Arc::ptr_eq(&pool, used) {
-            let certificate = current_certificate(self.identity.as_ref());
-            let chain = |certificate: &Option<Arc<CertifiedKey>>| certificate.as_ref().map(|own| own.cert.clone());
-            if chain(&certificate) == chain(&used.certificate) {
-                return None;
-            }
-            *pool = Arc::new(Pool::new(self.connector.clone(), certificate, used.executor.clone()));
+        let (connector, certificate) = (self.connector.now(), current_certificate(self.identity.as_ref()));
+        let is_renewed = certificate.as_ref().map(|own| &own.cert) != pool.certificate.as_ref().map(|own| &own.cert);
+        if is_renewed || !Arc::ptr_eq(&connector, &pool.connector) {
+            pool.outdated.cancel();
+            *pool = Arc::new(Pool::new(connector, certificate, pool.executor.clone()));
         }
-        Some(Arc::clone(&pool))
+        Arc::clone(&pool)
     }
 
     async fn ask(&self, pool: &Pool, head: &Parts, body: &Bytes) -> Result<Response<Incoming>, Error> {
@@ -221,15 +247,26 @@ impl Transport for HttpsTransport {
         if let Some(value) = self.authorization().await? {
             head.headers.insert(header::AUTHORIZATION, value);
         }
-        let pool = Arc::clone(&self.pool.lock());
+        let mut pool = self.current_pool();
         let mut response = self.ask(&pool, &head, &body).await?;
-        // A connection keeps the certificate from its handshake, which may have expired since.
-        if response.status() == StatusCode::UNAUTHORIZED
-            && let Some(renewed) = self.renewed(&pool)
-        {
-            response = self.ask(&renewed, &head, &body).await?;
+        // The certificate may have been replaced while the request was in flight.
+        if response.status() == StatusCode::UNAUTHORIZED {
+            let used = std::mem::replace(&mut pool, self.current_pool());
+            if !Arc::ptr_eq(&used, &pool) {
+                response = self.ask(&pool, &head, &body).await?;
+            }
         }
-        Ok(response.map(|body| body.map_err(Into::into).boxed_unsync()))
+        let until = (response.status().is_success() && is_watch(&head.uri)).then(|| pool.outdated.clone());
+        Ok(response.map(|body| response_body(body, until)))
+    }
+}
+
+/// Boxes a body, which ends early if `until` is cancelled.
+fn response_body(body: Incoming, until: Option<CancellationToken>) -> ResponseBody {
+    let body: ResponseBody = body.map_err(Into::into).boxed_unsync();
+    match until {
+        Some(token) => StreamBody::new(BodyStream::new(body).take_until(token.cancelled_owned())).boxed_unsync(),
+        None => body,
     }
 }
 
@@ -243,8 +280,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::convert::Infallible;
 
-    use http_body_util::Empty;
-    use hyper::{server::conn::http1, service::service_fn};
+    use hyper::{body::Frame, server::conn::http1, service::service_fn};
     use hyper_util::rt::TokioIo;
     use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
     use rustls::{SignatureScheme, server::WebPkiClientVerifier};
@@ -277,15 +313,17 @@ mod tests {
         Arc::new(CertifiedKey::from_der(vec![certificate.der().clone()], key, &provider).unwrap())
     }
 
-    /// Responds with 200 to clients that presented the current `good` certificate, and with 401 to others.
+    /// Responds with 200 to clients that presented the current `good` certificate, and with 401 to others. Watches never end.
     async fn serve(listener: TcpListener, tls: TlsAcceptor, good: Certificate) {
         while let Ok((stream, _)) = listener.accept().await {
-            let stream = tls.accept(stream).await.unwrap();
+            let Ok(stream) = tls.accept(stream).await else { continue };
             let seen = stream.get_ref().1.peer_certificates().unwrap().to_vec();
             let good = Arc::clone(&good);
-            let answer = service_fn(move |_: Request<Incoming>| {
+            let answer = service_fn(move |request: Request<Incoming>| {
                 let status = if good.lock().cert == seen { StatusCode::OK } else { StatusCode::UNAUTHORIZED };
-                let response = Response::builder().status(status).body(Empty::<Bytes>::new()).unwrap();
+                let frames = futures::stream::pending::<Result<Frame<Bytes>, Infallible>>();
+                let body = StreamBody::new(frames.take(usize::from(is_watch(request.uri()))));
+                let response = Response::builder().status(status).body(body).unwrap();
                 async move { Ok::<_, Infallible>(response) }
             });
             tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), answer));
@@ -293,7 +331,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reconnects_with_renewed_certificate_after_401() {
+    async fn requests_and_watches_follow_the_client_certificate_and_the_ca_file() {
         let mut authority = CertificateParams::new(vec![]).unwrap();
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
@@ -312,13 +350,20 @@ mod tests {
         let (good, own) = (Arc::new(Mutex::new(Arc::clone(&first))), Arc::new(Mutex::new(first)));
         tokio::spawn(serve(listener, TlsAcceptor::from(Arc::new(tls)), Arc::clone(&good)));
 
-        let transport = HttpsTransport::new(HttpsConfig {
+        let config = HttpsConfig {
             servers: vec![format!("https://{address}")],
-            authority_pem: authority_certificate.pem(),
             identity: Some(Arc::new(Own(Arc::clone(&own)))),
-            token_file: None,
-        });
-        let transport = transport.unwrap();
+            ..HttpsConfig::default()
+        };
+        let directory = tempfile::tempdir().unwrap();
+        let ca_file = directory.path().join("ca.crt");
+        let other_ca = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap().cert.pem();
+        std::fs::write(&ca_file, &other_ca).unwrap();
+        let transport = HttpsTransport::with_ca_file(config, ca_file.clone()).unwrap();
+        let watch = || transport.send(Request::get("/?watch=true").body(Bytes::new()).unwrap());
+        assert!(watch().await.is_err(), "the server's CA is not trusted yet");
+        std::fs::write(&ca_file, format!("{other_ca}{}", authority_certificate.pem())).unwrap();
+        let mut events = watch().await.unwrap().into_body();
         let ask = async || {
             let response = transport.send(Request::post("/").body(Bytes::new()).unwrap());
             tokio::time::timeout(Duration::from_secs(60), response).await.unwrap().unwrap().status()
@@ -328,5 +373,8 @@ mod tests {
         assert_eq!(ask().await, StatusCode::UNAUTHORIZED, "the client still has only the old certificate");
         *own.lock() = second;
         assert_eq!(ask().await, StatusCode::OK);
+        assert!(tokio::time::timeout(Duration::from_secs(60), events.frame()).await.unwrap().is_none());
+        std::fs::write(&ca_file, &other_ca).unwrap();
+        assert!(watch().await.is_err(), "a connection to a server of a removed CA is not reused");
     }
 }

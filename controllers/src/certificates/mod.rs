@@ -1,10 +1,11 @@
 //! The CertificateSigningRequest (CSR) controllers: approve kubelet requests that are authorized, sign approved requests with
-//! the cluster CA, and delete old requests.
+//! the cluster CA or the node CA, and delete old requests.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/>
 
 mod clean;
 mod key;
 mod request;
+mod revoked;
 mod sign;
 mod subject;
 
@@ -21,7 +22,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::run::ignore_not_found;
-pub use sign::{Signer, SignerError};
+pub use sign::{Signer, SignerError, Signers};
 
 /// Interval at which each CSR is checked for expiry.
 const CLEAN_PERIOD: Duration = Duration::from_secs(600);
@@ -33,11 +34,11 @@ pub fn start(
     context: &std::sync::Arc<crate::context::BaseContext>,
     cancel: CancellationToken,
 ) -> futures::future::BoxFuture<'static, ()> {
-    Box::pin(run(context.options.client.clone(), context.options.signer.clone(), cancel))
+    Box::pin(run(context.options.client.clone(), context.options.signers.clone(), cancel))
 }
 
 /// Approves, signs and deletes CSRs until `cancel` is cancelled. Without a signer, nothing is signed.
-async fn run(client: Client, signer: Option<Arc<Signer>>, cancel: CancellationToken) {
+async fn run(client: Client, signers: Signers, cancel: CancellationToken) {
     let queue = Arc::new(WorkQueue::new("certificate"));
     let changed = Arc::clone(&queue);
     let on_change = move |change: &Change<Value>| changed.add(change.key.clone());
@@ -45,10 +46,10 @@ async fn run(client: Client, signer: Option<Arc<Signer>>, cancel: CancellationTo
         Reflector::start(client.clone(), CERTIFICATE_SIGNING_REQUESTS, ReflectorOptions::default(), on_change, cancel.clone());
     requests.synced().await;
     let reconcile = move |key: ObjectKey| {
-        let (client, signer, object) = (client.clone(), signer.clone(), requests.get("", &key.name));
+        let (client, signers, object) = (client.clone(), signers.clone(), requests.get("", &key.name));
         async move {
             match object {
-                Some(object) => reconcile(&client, signer.as_deref(), &object).await,
+                Some(object) => reconcile(&client, &signers, &object).await,
                 None => Ok(None),
             }
         }
@@ -56,7 +57,7 @@ async fn run(client: Client, signer: Option<Arc<Signer>>, cancel: CancellationTo
     crate::run::run(queue, "certificate", cancel, reconcile).await;
 }
 
-async fn reconcile(client: &Client, signer: Option<&Signer>, object: &Value) -> Result<Option<Duration>, Error> {
+async fn reconcile(client: &Client, signers: &Signers, object: &Value) -> Result<Option<Duration>, Error> {
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
     let now = Timestamp::now();
     if clean::is_old(object, now) {
@@ -66,9 +67,12 @@ async fn reconcile(client: &Client, signer: Option<&Signer>, object: &Value) -> 
     if !request::is_decided(object) {
         return approve(client, name, object, now).await.map(Some);
     }
-    if let Some(signer) = signer.filter(|_| request::wants_certificate(object)) {
+    if request::wants_certificate(object)
+        && let Some(signer) = signers.of(object)
+    {
         let mut object = object.clone();
-        match signer.sign(&object, now) {
+        let earliest = revoked::Revoked::read(client, &object).await?.earliest_not_before(&object);
+        match earliest.and_then(|earliest| signer.sign_from(&object, now, earliest)) {
             Ok(certificate) => object["status"]["certificate"] = json!(certificate),
             // The CSR is valid, and a Failed condition would be permanent, so retry instead.
             Err(error @ SignerError::Expired(_)) => return Err(Error::Configuration(error.to_string())),

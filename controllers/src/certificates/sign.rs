@@ -1,7 +1,10 @@
-//! Signs certificates with the cluster CA.
+//! Signs certificates with the cluster CA or the node CA.
+
+use std::sync::Arc;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use jiff::Timestamp;
+use kontiki_host::reload::Reloading;
 use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SignatureAlgorithm, SigningKey,
 };
@@ -23,6 +26,9 @@ pub enum SignerError {
     /// The CA is unusable, or the certificate cannot be generated.
     #[error("{0}")]
     Certificate(#[from] rcgen::Error),
+    /// The key belongs to another CA, as it does while only one of the two files has been replaced.
+    #[error("the key does not match the first certificate")]
+    KeyMismatch,
     /// `spec.request` is not a single PEM-encoded CSR.
     #[error("unable to parse csr")]
     NoRequest,
@@ -38,6 +44,24 @@ pub enum SignerError {
     /// The requested subject cannot be encoded in a certificate.
     #[error("cannot encode the subject")]
     Subject,
+}
+
+/// The CAs of the built-in signers. A request without one stays unsigned.
+#[derive(Clone, Default)]
+pub struct Signers {
+    /// Signs all requests that `kubelet_serving` does not.
+    pub cluster: Option<Arc<Reloading<Signer>>>,
+    /// Signs `kubernetes.io/kubelet-serving` requests. A node chooses their SANs, so with a certificate of the cluster CA it
+    /// could pose as an API server.
+    pub kubelet_serving: Option<Arc<Reloading<Signer>>>,
+}
+
+impl Signers {
+    /// The current CA for a CSR.
+    pub(super) fn of(&self, object: &Value) -> Option<Arc<Signer>> {
+        let specific = self.kubelet_serving.as_ref().filter(|_| object["spec"]["signerName"] == request::KUBELET_SERVING);
+        specific.or(self.cluster.as_ref()).map(|signer| signer.now())
+    }
 }
 
 /// The signing CA.
@@ -61,14 +85,22 @@ impl PublicKeyData for PlaceholderKey<'_> {
 }
 
 impl Signer {
-    /// Loads the CA's certificate and private key.
+    /// Loads the first CA of a bundle, and its private key.
     pub fn from_pem(certificate: &str, key: &str) -> Result<Self, SignerError> {
         let issuer = Issuer::from_ca_cert_pem(certificate, key::from_pem(key)?)?;
+        if public_key_of(certificate.as_bytes()).as_deref() != Some(issuer.key().der_bytes()) {
+            return Err(SignerError::KeyMismatch);
+        }
         Ok(Self { issuer, end: end_of(certificate.as_bytes()).ok_or(SignerError::Time)? })
     }
 
     /// Issues the certificate for an approved CSR. Returns base64-encoded PEM, for `status.certificate`.
     pub fn sign(&self, object: &Value, now: Timestamp) -> Result<String, SignerError> {
+        self.sign_from(object, now, None)
+    }
+
+    /// Like [`Self::sign`], but does not backdate the certificate beyond `earliest`.
+    pub fn sign_from(&self, object: &Value, now: Timestamp, earliest: Option<Timestamp>) -> Result<String, SignerError> {
         let der = request::der(object).ok_or(SignerError::NoRequest)?;
         let parsed = request::read(&der).map_err(|why| SignerError::Refused(why.to_owned()))?;
         if let Some(why) = request::refuse(object, &parsed) {
@@ -78,11 +110,12 @@ impl Signer {
             return Err(SignerError::Expired(self.end));
         }
         let seconds = object["spec"]["expirationSeconds"].as_i64().unwrap_or(SECONDS_MAX).clamp(SECONDS_MIN, SECONDS_MAX);
+        let start = (now.as_second() - BACKDATE).max(earliest.map_or(i64::MIN, Timestamp::as_second));
         let end = now.as_second() + if seconds < SECONDS_LONG { seconds } else { seconds - BACKDATE };
         let time = |second: i64| time::OffsetDateTime::from_unix_timestamp(second).map_err(|_| SignerError::Time);
         let usages = request::usages(object);
         let mut parameters = CertificateParams::default();
-        (parameters.not_before, parameters.not_after) = (time(now.as_second() - BACKDATE)?, time(end.min(self.end.as_second()))?);
+        (parameters.not_before, parameters.not_after) = (time(start)?, time(end.min(self.end.as_second()))?);
         // By default rcgen derives the serial number from the key, which a renewal may reuse (RFC 5280, 4.1.2.2).
         parameters.serial_number = Some(uuid::Uuid::new_v4().as_bytes().to_vec().into());
         parameters.is_ca = rcgen::IsCa::ExplicitNoCa;
@@ -133,6 +166,12 @@ fn extended_usage(usage: &str) -> Option<ExtendedKeyUsagePurpose> {
 /// The expiry of a certificate in the encoding of `status.certificate`.
 pub fn expiry(encoded: &str) -> Option<Timestamp> {
     end_of(&BASE64_STANDARD.decode(encoded).ok()?)
+}
+
+fn public_key_of(pem: &[u8]) -> Option<Vec<u8>> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(pem).ok()?;
+    let certificate = pem.parse_x509().ok()?;
+    Some(certificate.public_key().subject_public_key.data.to_vec())
 }
 
 fn end_of(pem: &[u8]) -> Option<Timestamp> {
@@ -287,6 +326,29 @@ mod tests {
                 assert!(signer().sign(&csr, Timestamp::UNIX_EPOCH).is_err(), "{number} by {signer_name}");
                 assert_eq!(request::kubelet_permissions(&csr), None, "{number}");
             }
+        }
+    }
+
+    #[test]
+    fn key_must_match_the_first_certificate_of_a_bundle() {
+        let (first, second) = (include_str!("p384.pem"), include_str!("rsa.pem"));
+        let bundle = [first, second].concat();
+        assert!(Signer::from_pem(&bundle, first).is_ok());
+        assert!(matches!(Signer::from_pem(&bundle, second), Err(SignerError::KeyMismatch)));
+    }
+
+    #[test]
+    fn node_ca_signs_only_kubelet_serving_requests() {
+        let [cluster, nodes] = [(); 2].map(|()| Arc::new(Reloading::fixed(signer())));
+        let both = Signers { cluster: Some(Arc::clone(&cluster)), kubelet_serving: Some(Arc::clone(&nodes)) };
+        let single = Signers { cluster: Some(Arc::clone(&cluster)), kubelet_serving: None };
+        for (signers, name, expected) in [
+            (&both, request::KUBELET_SERVING, &nodes),
+            (&both, request::KUBELET_CLIENT, &cluster),
+            (&both, request::CLIENT, &cluster),
+            (&single, request::KUBELET_SERVING, &cluster),
+        ] {
+            assert!(Arc::ptr_eq(&signers.of(&by_openssl(name, &[])).unwrap(), &expected.now()), "{name}");
         }
     }
 }

@@ -263,9 +263,8 @@ async fn connect_all(
     entrances: watch::Receiver<ForwardedPorts>,
     cancel: CancellationToken,
 ) -> Result<()> {
-    let authority = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
     let (ready_sender, ready) = watch::channel(Ready::default());
-    let probes = probe_all(Probe::new(&authority)?, places, ready_sender, cancel.clone());
+    let probes = probe_all(Probe::new(paths)?, places, ready_sender, cancel.clone());
     let connections = async {
         let mut turn = 0_usize;
         while let Some(accepted) = tokio::select! { next = receiver.recv() => next, () = cancel.cancelled() => None } {

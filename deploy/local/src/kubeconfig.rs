@@ -62,14 +62,24 @@ pub fn merge_into(path: &Path, access: &Access<'_>) -> Result<()> {
 
 /// Removes a cluster's entries. A file without them is not rewritten, and a missing file is not created.
 pub fn remove_from(path: &Path, context: &str) -> Result<()> {
+    change_existing(path, |config| config.remove(context))
+}
+
+/// Replaces the CA and the client certificate in a cluster's entries, if the file has them. Keeps the current context.
+pub(crate) fn refresh(path: &Path, context: &str, ca: &str, user: &Pair) -> Result<()> {
+    change_existing(path, |config| config.replace_certificates(context, ca, &user.certificate, &user.key))
+}
+
+/// Like [`change`], but neither locks nor creates anything if `edit` has no effect.
+fn change_existing(path: &Path, edit: impl Fn(&mut Document)) -> Result<()> {
     let before = read(path)?;
     let mut after = before.clone();
-    after.remove(context);
+    edit(&mut after);
     if after == before {
         return Ok(());
     }
     change(path, LOCK_DEADLINE, |config| {
-        config.remove(context);
+        edit(config);
         Ok(())
     })
 }
@@ -251,5 +261,21 @@ mod tests {
         fs::write(&path, "text").unwrap();
         assert!(merge_into(&path, &access(&pair)).is_err());
         assert_eq!(fs::read_to_string(&path).unwrap(), "text");
+    }
+
+    #[test]
+    fn refresh_changes_only_the_certificates_of_existing_entries() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config");
+        let [old, new] = ["old", "new"].map(|text| Pair { certificate: text.into(), key: text.into() });
+        refresh(&path, "kontiki-dev", "new", &new).unwrap();
+        assert!(!path.exists());
+        merge_into(&path, &access(&old)).unwrap();
+        merge_into(&path, &Access { context: "other", ..access(&old) }).unwrap();
+        refresh(&path, "kontiki-dev", "new", &new).unwrap();
+        let config = Kubeconfig::parse(&fs::read(&path).unwrap()).unwrap();
+        assert_eq!(config.clusters[0].cluster, Cluster::new("https://127.0.0.1:6443", "new"));
+        assert_eq!(config.users[0].user, User::with_certificate("new", "new"));
+        assert_eq!(config.resolve().unwrap().1, User::with_certificate("old", "old"));
     }
 }

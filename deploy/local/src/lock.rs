@@ -30,6 +30,11 @@ pub fn take(paths: &Paths) -> Result<Lock> {
     take_within(paths, DEADLINE)
 }
 
+/// Acquires the cluster's lock if it is free.
+pub(crate) fn try_take(paths: &Paths) -> Option<Lock> {
+    take_within(paths, Duration::ZERO).ok()
+}
+
 fn take_within(paths: &Paths, deadline: Duration) -> Result<Lock> {
     let path = paths.lock();
     let directory = path.parent().context("the lock file has no parent directory")?;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use kontiki_client::Client;
 use kontiki_cluster::status::Process;
 pub use kontiki_cluster::status::{ObservedNode, Processes};
@@ -29,8 +29,7 @@ pub fn observe(cluster: &str) -> Result<Processes> {
     };
     let mut nodes: Vec<_> = provision::read_spec(&paths)?.nodes().into_iter().map(observe).collect();
     if link::is_pinned(&paths.link()) {
-        let ca = paths.pki().join("ca.crt");
-        let probe = Probe::new(&std::fs::read_to_string(&ca).with_context(|| format!("read {}", ca.display()))?)?;
+        let probe = Probe::new(&paths)?;
         nodes = link::inside(&paths.link(), async move |_| {
             let servers = nodes.iter_mut().filter(|one| one.process == Process::Running);
             let probes = servers.map(async |server| {

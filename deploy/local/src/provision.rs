@@ -6,6 +6,7 @@ pub mod inputs;
 mod joined;
 mod keys;
 mod registries;
+pub(super) mod rotation;
 mod settings;
 
 use std::{fs, io::ErrorKind, path::Path};
@@ -58,6 +59,7 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, registries: Option<&Registry
 
 fn sync_keys(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Result<Keys> {
     encryption::recover(paths)?;
+    rotation::collect(paths, spec, held)?;
     let keys = Keys::read_or_generate(&paths.pki())?;
     encryption::distribute(paths, spec, &keys.encryption, held)?;
     Ok(keys)

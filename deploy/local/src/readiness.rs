@@ -31,7 +31,6 @@ pub struct Waiter {
     spec: ClusterSpec,
     /// A crash loop on one of these nodes aborts a wait.
     watched: Vec<Node>,
-    ca: String,
     progress: ProgressBar,
 }
 
@@ -43,10 +42,9 @@ impl Waiter {
             ensure!(Instant::now() < end, "the supervisor did not start; see {}", paths.supervisor_log().display());
             std::thread::sleep(POLL);
         }
-        let ca = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
         let progress = ProgressBar::new(0).with_finish(ProgressFinish::AndClear);
         progress.set_style(ProgressStyle::with_template("{prefix}{msg} {pos}/{len}")?);
-        Ok(Self { paths: paths.clone(), spec: spec.clone(), watched, ca, progress })
+        Ok(Self { paths: paths.clone(), spec: spec.clone(), watched, progress })
     }
 
     /// Sets `text` as the prefix of the progress line for subsequent waits.
@@ -97,7 +95,7 @@ impl Waiter {
     }
 
     fn poll_servers(&self, servers: &[Node], needed: usize) -> Result<Vec<Node>> {
-        let probe = Probe::new(&self.ca)?;
+        let probe = Probe::new(&self.paths)?;
         self.poll("servers ready", servers, needed, async move |servers| {
             let probes = servers.iter().map(|node| probe.is_ready(SocketAddr::from((node.address, API_PORT))));
             futures::future::join_all(probes).await

@@ -102,7 +102,7 @@ impl Target {
         );
         ensure!(
             read_text(&paths.pki().join("ca.crt")).ok().is_none_or(|own| own == ca),
-            "this is the backup of another cluster than {}; restore it under a new name",
+            "this is the backup of another cluster than {}, or from before its CAs were rotated; restore it under a new name",
             paths.name()
         );
         write_atomically(&marker(paths), b"", PUBLIC)?;

@@ -162,7 +162,7 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
 /// `current`.
 async fn run_nodes(paths: &Paths, current: &watch::Sender<ClusterSpec>, cancel: &CancellationToken) {
     let mut tasks: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
-    let mut has_failed = false;
+    let (mut has_failed, mut synced) = (false, Vec::new());
     loop {
         tasks.retain(|_, task| !task.is_finished());
         let nodes = current.borrow().nodes();
@@ -173,11 +173,12 @@ async fn run_nodes(paths: &Paths, current: &watch::Sender<ClusterSpec>, cancel: 
             break;
         }
         if let Ok(spec) = provision::read_spec(paths) {
-            let failure = provision::encryption::collect(paths, &spec).err();
+            let failure =
+                provision::encryption::collect(paths, &spec).and(provision::rotation::sync(paths, &spec, &mut synced)).err();
             if !std::mem::replace(&mut has_failed, failure.is_some())
                 && let Some(error) = failure
             {
-                tracing::error!("cannot copy the rotated encryption key: {error:#}");
+                tracing::error!("cannot copy the rotated keys: {error:#}");
             }
             current.send_if_modified(|before| std::mem::replace(before, spec) != *before);
         }

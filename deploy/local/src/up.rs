@@ -4,6 +4,7 @@ use std::{fs, time::Instant};
 
 use anyhow::{Context, Result, anyhow};
 use kontiki_host::output;
+use kontiki_node::files::read_text;
 use kontiki_pki::Pair;
 
 use crate::{
@@ -28,7 +29,7 @@ pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<(
     let paths = Paths::new(&spec.name)?;
     let is_new = !paths.root().exists();
     let began = Instant::now();
-    let (administrator, authority) = start(&paths, spec, registries)?;
+    start(&paths, spec, registries)?;
     let summary = match wait(&paths, spec, began, is_new) {
         Ok(summary) => summary,
         // Remove the new cluster: it holds no data yet, and its supervisor would keep the settings that made it fail.
@@ -40,6 +41,10 @@ pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<(
         }
         Err(error) => return Err(error),
     };
+    crate::credentials::replace_revoked_administrator(&paths, spec)?;
+    // A CA rotation may be in progress. The supervisor applies it to `pki` and the kubeconfig under the same lock.
+    let _lock = lock::take(&paths)?;
+    let (administrator, authority) = (Pair::read(&paths.pki(), "admin")?, read_text(&paths.pki().join("ca.crt"))?);
     let context = spec.context();
     let server = format!("https://{}", spec.api_endpoint());
     kubeconfig::merge_into(&config, &Access { context: &context, server: &server, authority: &authority, user: &administrator })?;
@@ -64,7 +69,7 @@ fn wait(paths: &Paths, spec: &ClusterSpec, began: Instant, is_new: bool) -> Resu
     if !is_new {
         // Take the lock, because a concurrent `kontiki up` may also be assigning names.
         let _lock = lock::take(paths)?;
-        join::assign_names(paths, spec, &waiter.any_server(&servers)?).context("record the agents' names")?;
+        join::assign_names(paths, spec, &waiter.any_server(&servers)?, nodes.clone()).context("record the agents' names")?;
     }
     // Agents join last, so that they receive the full server list.
     admit(Role::Agent)?;
@@ -92,12 +97,12 @@ fn wait(paths: &Paths, spec: &ClusterSpec, began: Instant, is_new: bool) -> Resu
     Ok(summary)
 }
 
-/// Provisions the nodes and starts the supervisor. Returns the administrator's key pair and the CA certificate.
-fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<(Pair, String)> {
+/// Provisions the nodes and starts the supervisor.
+fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<()> {
     let lock = lock::take(paths)?;
     name_conflict::check(paths)?;
     let is_new = !paths.spec().exists();
-    let keys = provision::provision(paths, spec, registries, &lock)?;
+    provision::provision(paths, spec, registries, &lock)?;
     super::images::share_layers(paths, spec)?;
     containerd::provision(paths, spec)?;
     for node in spec.nodes() {
@@ -114,5 +119,5 @@ fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>
         }
         return Err(error);
     }
-    Ok(keys)
+    Ok(())
 }

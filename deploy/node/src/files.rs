@@ -7,7 +7,8 @@ use std::{
     sync::Arc,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use kontiki_host::reload::Reloading;
 use kontiki_store::tls::ReloadingCert;
 use rustls::crypto::ring;
 
@@ -27,6 +28,16 @@ pub fn reloading_certificate((certificate, key): &Pair) -> Result<Arc<ReloadingC
     let provider = Arc::new(ring::default_provider());
     let fresh = ReloadingCert::new(certificate.clone(), key.clone(), provider);
     fresh.with_context(|| format!("use {} with {}", certificate.display(), key.display()))
+}
+
+/// Loads a PEM CA bundle that is reloaded when its file changes.
+pub(crate) fn reloading_ca(path: &Path) -> Result<Reloading<String>> {
+    let path = path.to_owned();
+    Reloading::new(vec![path.clone()], move || -> Result<String> {
+        let pem = read_text(&path)?;
+        ensure!(pem.contains("-----END CERTIFICATE-----"), "{} holds no PEM certificate", path.display());
+        Ok(pem)
+    })
 }
 
 /// Restricts a data directory to its owner: it holds the cluster's objects or the containers' files.

@@ -16,6 +16,7 @@ use kontiki_client::{
     events::Recorder,
     reflector::{Reflector, ReflectorOptions},
 };
+use kontiki_host::reload::stamps;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -151,6 +152,7 @@ impl Manager {
         // orphaned.
         let mut orphan_removal = None;
         let mut orphan_check = tokio::time::interval(ORPHAN_PERIOD);
+        let mut credentials = stamps(&self.options.credential_files);
         let mut sweep = tokio::time::interval(Duration::from_secs(1));
         loop {
             if orphan_removal.is_none() && self.pods.is_synced() && self.services.is_synced() {
@@ -188,7 +190,14 @@ impl Manager {
                         orphan_removal = Some(tokio::spawn(async move { remove_sandboxes(&runtime, &orphans, &known).await }));
                     }
                 },
-                _ = sweep.tick() => {}
+                _ = sweep.tick() => {
+                    let current = stamps(&self.options.credential_files);
+                    if current != credentials {
+                        credentials = current;
+                        self.tokens.renew_all(std::time::Instant::now());
+                        self.objects.notify_all();
+                    }
+                }
                 () = cancel.cancelled() => return,
             }
         }

@@ -43,6 +43,13 @@ pub struct Subscriber {
     pub stale: Arc<AtomicBool>,
 }
 
+impl Subscriber {
+    fn notify(&self) {
+        self.stale.store(true, Ordering::Release);
+        self.wake.notify_one();
+    }
+}
+
 struct Watch {
     users: Arc<Mutex<BTreeMap<String, Subscriber>>>,
     cancel: CancellationToken,
@@ -83,6 +90,13 @@ impl Objects {
         }
     }
 
+    /// Makes every subscribed pod refresh its volumes. The default token volume subscribes to `kube-root-ca.crt`.
+    pub fn notify_all(&self) {
+        for watch in self.followed.lock().values() {
+            watch.users.lock().values().for_each(Subscriber::notify);
+        }
+    }
+
     fn start(&self, (key, namespace, name): &Reference) -> Watch {
         let users: Arc<Mutex<BTreeMap<String, Subscriber>>> = Arc::default();
         let cancel = CancellationToken::new();
@@ -93,10 +107,7 @@ impl Objects {
             ..ReflectorOptions::default()
         };
         let on_change = move |_: &kontiki_client::reflector::Change<Changed>| {
-            for user in shared.lock().values() {
-                user.stale.store(true, Ordering::Release);
-                user.wake.notify_one();
-            }
+            shared.lock().values().for_each(Subscriber::notify);
         };
         // The reflector's cache is unused. Its callbacks continue until the token is cancelled.
         drop(Reflector::start(self.client.clone(), *key, options, on_change, cancel.clone()));

@@ -38,6 +38,11 @@ struct CachedToken {
 pub struct Tokens(Mutex<HashMap<String, CachedToken>>);
 
 impl Tokens {
+    /// Makes every token due for renewal. Each stays in use until its renewal succeeds.
+    pub fn renew_all(&self, now: Instant) {
+        self.0.lock().values_mut().for_each(|kept| kept.renewed_at = now);
+    }
+
     /// The cached token, if it is not due for renewal.
     fn fresh(&self, key: &str, now: Instant) -> Option<Token> {
         self.0.lock().get(key).filter(|kept| kept.renewed_at > now).map(|kept| kept.token.clone())
@@ -119,5 +124,14 @@ mod tests {
         assert_eq!((tokens.valid("a", after(3599)), tokens.valid("a", after(3600))), (Some(token.clone()), None));
         tokens.keep("long".into(), token, Duration::from_secs(10 * 86_400), began);
         assert_eq!(tokens.fresh("long", began + USED_MAX), None);
+    }
+
+    #[test]
+    fn forced_renewal_keeps_the_token_as_a_fallback() {
+        let (tokens, now) = (Tokens::default(), Instant::now());
+        tokens.keep("a".into(), Token { text: "t".into(), expires: String::new() }, USED_MAX, now);
+        assert!(tokens.fresh("a", now).is_some());
+        tokens.renew_all(now);
+        assert!(tokens.fresh("a", now).is_none() && tokens.valid("a", now).is_some());
     }
 }

@@ -282,6 +282,20 @@ impl Document {
         }
     }
 
+    /// Replaces the embedded CA, client certificate and key of the cluster and the user called `name`. Adds no field or entry.
+    pub fn replace_certificates(&mut self, name: &str, ca_pem: &str, certificate_pem: &str, key_pem: &str) {
+        for (list, field, pem) in [
+            ("clusters", "/cluster/certificate-authority-data", ca_pem),
+            ("users", "/user/client-certificate-data", certificate_pem),
+            ("users", "/user/client-key-data", key_pem),
+        ] {
+            let mut entries = self.0.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+            if let Some(data) = entries.find(|entry| entry["name"] == name).and_then(|entry| entry.pointer_mut(field)) {
+                *data = json!(BASE64_STANDARD.encode(pem));
+            }
+        }
+    }
+
     fn push(&mut self, list: &str, entry: Value) {
         match &mut self.0[list] {
             Value::Array(entries) => entries.push(entry),

@@ -1,5 +1,7 @@
 //! Helpers for what a process finds on its machine: files, standard output and the environment.
 
 pub mod files;
+pub mod interruptible;
 pub mod no_proxy;
 pub mod output;
+pub mod reload;

@@ -70,7 +70,7 @@ const REQUIRE_LEADER: &str = "hasleader";
 const TOO_LARGE: &str = "Error, decoded message length too large";
 
 /// Serves clients until the member stops.
-pub(crate) fn serve(handle: &Handle, listeners: Vec<Listener>, config: Option<Arc<rustls::ServerConfig>>) {
+pub(crate) fn serve(handle: &Handle, listeners: Vec<Listener>, config: Option<tls::ServerTls>) {
     let stop = handle.core.stop.clone();
     // As in etcd, the status is `SERVING` with or without a leader. Clients that require a leader set the `hasleader` metadata.
     let (health, health_service) = tonic_health::server::health_reporter();
@@ -126,7 +126,7 @@ where
     routes.prepare()
 }
 
-async fn accept(front: Front, listener: Listener, config: Option<Arc<rustls::ServerConfig>>, stop: CancellationToken) {
+async fn accept(front: Front, listener: Listener, config: Option<tls::ServerTls>, stop: CancellationToken) {
     // As in etcd, connections wait in the listen backlog until the member is ready, because earlier responses could be stale.
     if listener.serves != Serves::Metrics && front.pages.services().handle.ready().await.is_err() {
         return;
@@ -149,7 +149,7 @@ async fn accept(front: Front, listener: Listener, config: Option<Arc<rustls::Ser
     }
     let callers = tls::Callers { kind: "client", are_members: false, from_their_address: false, may_be_clear: listener.clear };
     let name_users = front.pages.services().handle.core.options.certificates_name_users;
-    let (mut incoming, accepting) = tls::accept(callers, listener.socket, config, stop.clone());
+    let (mut incoming, accepting) = tls::accept_reloading(callers, listener.socket, config, stop.clone());
     front.pages.services().handle.core.listeners.spawn(accepting);
     // Without explicit cancellation, pending handshakes would delay shutdown.
     while let Some(Some(Ok(connection))) = stop.run_until_cancelled(incoming.recv()).await {

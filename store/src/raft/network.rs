@@ -36,6 +36,8 @@ const UNANSWERED_MAX: u32 = 2;
 struct Shared {
     url: String,
     client: PeerClient<Line>,
+    /// The TLS configuration when the client was created.
+    tls: Option<Arc<rustls::ClientConfig>>,
     /// Vote requests sent since the last response.
     unanswered: u32,
 }
@@ -174,12 +176,15 @@ impl Network {
     /// The shared gRPC client for infrequent RPCs to a peer.
     #[must_use]
     pub fn shared_client(&self, member: u64, url: &str) -> PeerClient<Line> {
+        let tls = self.connector.tls_config();
         let mut clients = self.clients.lock();
-        if let Some(shared) = clients.get(&member).filter(|shared| shared.url == url) {
+        if let Some(shared) = clients.get(&member).filter(|shared| shared.url == url)
+            && shared.tls.as_ref().map(Arc::as_ptr) == tls.as_ref().map(Arc::as_ptr)
+        {
             return shared.client.clone();
         }
         let client = self.client(member, url);
-        clients.insert(member, Shared { url: url.to_owned(), client: client.clone(), unanswered: 0 });
+        clients.insert(member, Shared { url: url.to_owned(), client: client.clone(), tls, unanswered: 0 });
         client
     }
 

@@ -40,13 +40,13 @@ const HEALTH: [&str; 2] = ["/health", "/proxy/health"];
 pub struct Relay {
     remote: Remote,
     listener: Listener,
-    config: Option<Arc<rustls::ServerConfig>>,
+    config: Option<tls::ServerTls>,
 }
 
 impl Relay {
     /// Binds the address. Connections wait in the backlog until `serve` is called.
     pub async fn bind(remote: Remote, address: &Address, identity: Option<&TlsFiles>) -> Result<Self, RemoteError> {
-        let config = identity.map(tls::server_config).transpose()?;
+        let config = identity.map(tls::server_tls).transpose()?;
         let listener = Bound::to(address).await?.listen().map_err(crate::socket::BindError::from)?;
         Ok(Self { remote, listener, config })
     }
@@ -63,7 +63,7 @@ impl Relay {
         builder.http1().timer(TokioTimer::new());
         builder.http2().timer(TokioTimer::new()).initial_stream_window_size(1 << 20).initial_connection_window_size(4 << 20);
         let callers = Callers { kind: "client", are_members: false, from_their_address: false, may_be_clear: false };
-        let (mut incoming, accepting) = tls::accept(callers, listener, config, stop.clone());
+        let (mut incoming, accepting) = tls::accept_reloading(callers, listener, config, stop.clone());
         tokio::spawn(accepting);
         while let Some(Ok(connection)) = incoming.recv().await {
             tokio::spawn(converse(builder.clone(), connection, remote.clone(), stop.clone()));

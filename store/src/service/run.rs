@@ -35,7 +35,7 @@ const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 /// A source of incoming peer connections.
 pub(super) enum PeerSource {
     /// A socket and its TLS configuration.
-    Socket(Bound, Option<Arc<rustls::ServerConfig>>),
+    Socket(Bound, Option<tls::ServerTls>),
     /// Connections supplied through a channel.
     Streams(mpsc::Receiver<std::io::Result<Connection>>),
 }
@@ -93,7 +93,8 @@ fn serve_peers(core: &Arc<Core>, raft: &Engine, peers: Vec<PeerSource>, budget: 
             PeerSource::Socket(bound, config) => {
                 let from_their_address = core.options.peer_tls.as_ref().is_some_and(|files| files.from_their_address);
                 let callers = tls::Callers { kind: "peer", are_members: true, from_their_address, may_be_clear: false };
-                let (incoming, accepting) = tls::accept(callers, bound.listen().map_err(failed)?, config, core.stop.clone());
+                let (incoming, accepting) =
+                    tls::accept_reloading(callers, bound.listen().map_err(failed)?, config, core.stop.clone());
                 tokio::spawn(accepting);
                 incoming
             }

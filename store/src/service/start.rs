@@ -161,8 +161,8 @@ impl Service {
 
     async fn start_listening(options: Options) -> Result<Handle, StartError> {
         let listeners = Listeners::bind(&options).await?;
-        let peer_tls = options.peer_tls.as_ref().map(tls::server_config).transpose()?;
-        let client_tls = options.client_tls.as_ref().map(tls::server_config).transpose()?;
+        let peer_tls = options.peer_tls.as_ref().map(tls::server_tls).transpose()?;
+        let client_tls = options.client_tls.as_ref().map(tls::server_tls).transpose()?;
         let entrance = |(bound, secure)| PeerSource::Socket(bound, peer_tls.clone().filter(|_| secure));
         let world = Dependencies {
             log: None,

@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use kontiki_host::reload::Reloading;
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
@@ -19,7 +20,9 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use super::{ClientFiles, TlsError, TlsFiles, client_config, only_client_config};
+use super::config::{ClientTls, Server, ServerTls, client_tls, member_tls};
+use super::monitor::{Half, Monitor};
+use super::{ClientFiles, TlsError, TlsFiles};
 use crate::address::{Address, EndpointUrl};
 use crate::socket::{Accepted, Listener};
 
@@ -85,13 +88,14 @@ async fn connect_from(from: IpAddr, host: &str, port: u16) -> std::io::Result<Tc
 pub struct Connection {
     io: Box<dyn Io>,
     peer: Option<Arc<str>>,
+    monitor: Monitor,
 }
 
 impl Connection {
     /// Wraps a plaintext stream.
     #[must_use]
     pub fn clear(io: Box<dyn Io>) -> Self {
-        Self { io, peer: None }
+        Self { io, peer: None, monitor: Monitor::default() }
     }
 
     /// Pushes back bytes that were already read, so that they are read again.
@@ -99,7 +103,12 @@ impl Connection {
     pub(crate) fn after(self, read: &[u8]) -> Self {
         let (before, peer) = (std::io::Cursor::new(read.to_vec()), self.peer);
         let (read, write) = tokio::io::split(self.io);
-        Self { io: Box::new(tokio::io::join(before.chain(read), write)), peer }
+        Self { io: Box::new(tokio::io::join(before.chain(read), write)), peer, monitor: self.monitor }
+    }
+
+    /// Whether this side's certificate or CAs have changed since the handshake, so that new requests need a new connection.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.monitor.is_outdated()
     }
 
     /// The common name of the client's certificate, on an accepted TLS connection.
@@ -116,17 +125,20 @@ impl Connected for Connection {
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.io).poll_read(context, buffer)
+        let Self { io, monitor, .. } = &mut *self;
+        monitor.poll(Half::Read, context, |context| Pin::new(io).poll_read(context, buffer))
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(context, bytes)
+        let Self { io, monitor, .. } = &mut *self;
+        monitor.poll(Half::Write, context, |context| Pin::new(io).poll_write(context, bytes))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(context)
+        let Self { io, monitor, .. } = &mut *self;
+        monitor.poll(Half::Write, context, |context| Pin::new(io).poll_flush(context))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
@@ -138,7 +150,8 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         slices: &[std::io::IoSlice<'_>],
     ) -> Poll<std::io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write_vectored(context, slices)
+        let Self { io, monitor, .. } = &mut *self;
+        monitor.poll(Half::Write, context, |context| Pin::new(io).poll_write_vectored(context, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -179,8 +192,18 @@ pub fn accept(
     config: Option<Arc<ServerConfig>>,
     stop: tokio_util::sync::CancellationToken,
 ) -> (mpsc::Receiver<std::io::Result<Connection>>, impl Future<Output = ()> + Send) {
+    let fixed = config.map(|config| Arc::new(Reloading::fixed(Server { config, verifier: None })));
+    accept_reloading(callers, listener, fixed, stop)
+}
+
+/// Like [`accept`], but follows the CA file, for handshakes and for open connections.
+pub(crate) fn accept_reloading(
+    callers: Callers,
+    listener: Listener,
+    acceptor: Option<ServerTls>,
+    stop: tokio_util::sync::CancellationToken,
+) -> (mpsc::Receiver<std::io::Result<Connection>>, impl Future<Output = ()> + Send) {
     let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
-    let acceptor = config.map(TlsAcceptor::from);
     let accepting = async move {
         loop {
             let accepted = tokio::select! {
@@ -237,7 +260,7 @@ fn process(stream: &UnixStream) -> String {
 pub(super) async fn handshake<S: Io + 'static>(
     stream: S,
     caller: Caller,
-    acceptor: Option<TlsAcceptor>,
+    acceptor: Option<ServerTls>,
     sender: mpsc::Sender<std::io::Result<Connection>>,
 ) {
     let connection = match acceptor {
@@ -255,20 +278,25 @@ pub(super) async fn handshake<S: Io + 'static>(
 }
 
 /// Performs the TLS handshake and checks the client certificate against `address`, if set.
-async fn accept_tls<S: Io + 'static>(stream: S, address: Option<IpAddr>, acceptor: TlsAcceptor) -> Result<Connection, String> {
+async fn accept_tls<S: Io + 'static>(stream: S, address: Option<IpAddr>, tls: ServerTls) -> Result<Connection, String> {
+    let used = tls.now();
+    let acceptor = TlsAcceptor::from(used.config.clone());
     let stream = acceptor.accept(stream).await.map_err(|error| super::names::handshake_error(&error))?;
     let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     if let Some((certificate, address)) = shown.zip(address) {
         super::names::SubjectAltNames::of(certificate).may_come_from(address).await?;
     }
     let peer = shown.and_then(super::names::common_name).map(Arc::from);
-    Ok(Connection { io: Box::new(stream), peer })
+    let monitor = Monitor::start(tls, used, stream.get_ref().1.peer_certificates(), |server, leaf, others, time| {
+        server.verifier.as_ref().is_none_or(|verifier| verifier.verify_client_cert(leaf, others, time).is_ok())
+    });
+    Ok(Connection { io: Box::new(stream), peer, monitor })
 }
 
 /// Opens connections to peers.
 #[derive(Clone)]
 pub struct Connector {
-    config: Option<Arc<ClientConfig>>,
+    config: Option<ClientTls>,
     dial: Arc<dyn Dial>,
 }
 
@@ -280,18 +308,23 @@ impl Connector {
 
     /// Like [`Self::new`], with an optional source address.
     pub fn calling_from(files: Option<&TlsFiles>, address: Option<IpAddr>) -> Result<Self, TlsError> {
-        Ok(Self { config: files.map(client_config).transpose()?, dial: Arc::new(Tcp(address)) })
+        Ok(Self { config: files.map(member_tls).transpose()?, dial: Arc::new(Tcp(address)) })
     }
 
     /// Creates a TLS connector for a client that is not a member.
     pub fn client(files: &ClientFiles) -> Result<Self, TlsError> {
-        Ok(Self { config: Some(only_client_config(files)?), dial: Arc::new(Tcp::default()) })
+        Ok(Self { config: Some(client_tls(files)?), dial: Arc::new(Tcp::default()) })
     }
 
     /// Creates a plaintext connector over a custom transport.
     #[must_use]
     pub fn over(dial: Arc<dyn Dial>) -> Self {
         Self { config: None, dial }
+    }
+
+    /// The TLS configuration. It is another `Arc` once the certificate or the CAs have changed.
+    pub(crate) fn tls_config(&self) -> Option<Arc<ClientConfig>> {
+        self.config.as_ref().map(|tls| tls.recent().config.clone())
     }
 
     /// Opens a connection to `url`, with a timeout.
@@ -385,10 +418,14 @@ async fn open(uri: Uri, target: Target, connector: Connector) -> std::io::Result
         }
         Target::File { path, host } => (Box::new(UnixStream::connect(path).await?), host),
     };
-    let Some((config, host)) = connector.config.zip(host) else {
+    let Some((tls, host)) = connector.config.zip(host) else {
         return Ok(Connection::clear(stream));
     };
     let name = ServerName::try_from(host).map_err(std::io::Error::other)?;
-    let stream = TlsConnector::from(config).connect(name, stream).await?;
-    Ok(Connection { io: Box::new(stream), peer: None })
+    let used = tls.now();
+    let stream = TlsConnector::from(used.config.clone()).connect(name.clone(), stream).await?;
+    let monitor = Monitor::start(tls, used, stream.get_ref().1.peer_certificates(), move |client, leaf, others, time| {
+        client.verifier.verify_server_cert(leaf, others, &name, &[], time).is_ok()
+    });
+    Ok(Connection { io: Box::new(stream), peer: None, monitor })
 }

@@ -3,8 +3,10 @@
 //! Builds rustls configurations and connections from the files that the flags name.
 //! Invariant: if CAs are configured, no client is served and no server is trusted without a certificate issued by one of them.
 
+mod config;
 mod connection;
 mod expiry;
+mod monitor;
 mod names;
 mod reload;
 mod revocation;
@@ -16,20 +18,22 @@ mod verifier;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use kontiki_host::reload::{Stamp, stamp};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
+use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
+use rustls::{RootCertStore, ServerConfig, SupportedProtocolVersion};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
+pub(crate) use self::config::{ServerTls, server_tls};
+pub(crate) use self::connection::accept_reloading;
 pub use self::connection::{Callers, Connection, Connector, Dial, Dialing, Io, accept};
 use self::names::Names;
 pub use self::names::{anyone, is_of_suite};
-pub use self::reload::{ReloadingCert, Stamp, stamp};
-use self::revocation::Revocation;
+pub use self::reload::ReloadingCert;
 use self::verifier::Verifier;
 
 // Alias that keeps the earlier public path working.
@@ -207,60 +211,7 @@ fn client_verifier(
     Ok(builder.with_crls(revoked(files)?).allow_unknown_revocation_status().build()?)
 }
 
-/// Builds the TLS configuration of a client or peer listener.
+/// Builds the TLS configuration of a client or peer listener, with the CAs that the file holds at this time.
 pub fn server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsError> {
-    let provider = files.provider()?;
-    let identity = ReloadingCert::new(files.cert.clone(), files.key.clone(), provider.clone())?;
-    let builder = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&files.versions())?;
-    let builder = match &files.ca {
-        Some(ca) => {
-            let (authorities, roots) = authorities(Some(ca))?;
-            let first = client_verifier(files, &roots, &provider)?;
-            let revocation = Revocation::of(files, roots, provider);
-            let verifier = Verifier::<dyn ClientCertVerifier>::new(authorities, Names::of(files), first, revocation);
-            builder.with_client_cert_verifier(verifier)
-        }
-        None => builder.with_no_client_auth(),
-    };
-    let mut config = builder.with_cert_resolver(identity);
-    if files.revoked.is_some() {
-        // A resumed session presents no certificate and would bypass the revocation check.
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-    }
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Arc::new(config))
-}
-
-fn client_config(files: &TlsFiles) -> Result<Arc<ClientConfig>, TlsError> {
-    let (cert, key) = files.client.clone().unwrap_or_else(|| (files.cert.clone(), files.key.clone()));
-    let provider = files.provider()?;
-    let identity = ReloadingCert::new(cert, key, provider.clone())?;
-    let builder = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&files.versions())?;
-    let verifier = if files.trusts_anyone {
-        names::anyone(provider)
-    } else {
-        server_verifier(files.ca.as_deref(), Names::of(files), &provider)?
-    };
-    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
-    let mut config = builder.with_client_cert_resolver(identity);
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(Arc::new(config))
-}
-
-/// Builds the TLS configuration of a client that is not a member.
-fn only_client_config(files: &ClientFiles) -> Result<Arc<ClientConfig>, TlsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = if files.trusts_anyone {
-        names::anyone(provider.clone())
-    } else {
-        server_verifier(files.ca.as_deref(), Names::default(), &provider)?
-    };
-    let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
-    let mut config = match &files.identity {
-        Some((cert, key)) => builder.with_client_cert_resolver(ReloadingCert::new(cert.clone(), key.clone(), provider)?),
-        None => builder.with_no_client_auth(),
-    };
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(Arc::new(config))
+    Ok(server_tls(files)?.now().config.clone())
 }

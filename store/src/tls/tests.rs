@@ -8,8 +8,9 @@ use rustls::ServerConfig;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::config::member_tls;
 use super::connection::{Caller, handshake};
-use super::{TlsFiles, client_config, revoked, server_config};
+use super::{TlsFiles, revoked, server_config, server_tls};
 
 /// A self-signed CA certificate for `localhost`, like those from `openssl req -x509`.
 fn own_authority() -> (rcgen::KeyPair, rcgen::Certificate) {
@@ -39,7 +40,7 @@ fn files(directory: &Path) -> TlsFiles {
 /// Performs a full handshake and returns the server's certificate if both sides succeed.
 async fn shown(server: &Arc<ServerConfig>, client: &TlsFiles, host: &'static str) -> Option<CertificateDer<'static>> {
     let (here, there) = tokio::io::duplex(1 << 16);
-    let connector = TlsConnector::from(client_config(client).unwrap());
+    let connector = TlsConnector::from(member_tls(client).unwrap().now().config.clone());
     let connecting = connector.connect(ServerName::try_from(host).unwrap(), here);
     let (accepted, connected) = tokio::join!(TlsAcceptor::from(server.clone()).accept(there), connecting);
     accepted.ok()?;
@@ -94,7 +95,7 @@ async fn renewed_certificate_is_presented_at_next_handshake() {
 #[tokio::test(start_paused = true)]
 async fn handshake_times_out_after_ten_seconds() {
     let directory = tempfile::tempdir().unwrap();
-    let acceptor = TlsAcceptor::from(server_config(&files(directory.path())).unwrap());
+    let acceptor = server_tls(&files(directory.path())).unwrap();
     let (silent, there) = tokio::io::duplex(64);
     let (sender, mut accepted) = tokio::sync::mpsc::channel(1);
     let caller = Caller { kind: "client", remote: String::new(), address: None };
@@ -143,7 +144,7 @@ async fn revoked_certificate_is_rejected_at_next_handshake() {
     replace(files.ca.as_ref().unwrap(), &authority_pem);
     replace(&list, &list_of(&[], &issuer).pem().unwrap());
     let acceptor = TlsAcceptor::from(server_config(&files).unwrap());
-    let connector = TlsConnector::from(client_config(&files).unwrap());
+    let connector = TlsConnector::from(member_tls(&files).unwrap().now().config.clone());
     let is_let_in = async || {
         let (here, there) = tokio::io::duplex(1 << 16);
         let connecting = connector.connect(ServerName::try_from("localhost").unwrap(), here);

@@ -8,6 +8,7 @@ mod members;
 #[path = "../common/single_member.rs"]
 mod single_member;
 
+mod ca_rotation;
 mod cluster;
 mod corruption;
 mod malformed_input;

@@ -8,8 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use kontiki_store::tls::{Stamp, stamp};
-use parking_lot::Mutex;
+use kontiki_host::reload::Reloading;
 use rustls::server::ResolvesServerCert;
 
 use super::{FrontProxy, Tls, TlsError, server_config};
@@ -33,24 +32,9 @@ pub struct Serving {
 }
 
 /// A TLS configuration that checks the CA files for changes on each connection.
-pub struct ReloadingTls {
-    files: CaFiles,
-    serving: Serving,
-    last: Mutex<Last>,
-}
-
-struct Last {
-    /// File stamps at the last load attempt, successful or not.
-    stamps: [Option<Stamp>; 2],
-    /// The last valid configuration.
-    tls: Tls,
-}
+pub struct ReloadingTls(Reloading<Tls>);
 
 impl CaFiles {
-    fn stamps(&self) -> [Option<Stamp>; 2] {
-        [self.users.as_deref().and_then(stamp), self.front_proxy.as_ref().and_then(|(path, _)| stamp(path))]
-    }
-
     fn tls(&self, serving: &Serving) -> Result<Tls, TlsError> {
         let read = |path: &Path| std::fs::read(path).map_err(|error| TlsError::Read(path.to_owned(), error));
         let front_proxy = self.front_proxy.as_ref().map(|(path, known)| {
@@ -65,32 +49,13 @@ impl CaFiles {
 impl ReloadingTls {
     /// Loads the initial configuration.
     pub fn new(files: CaFiles, serving: Serving) -> Result<Arc<Self>, TlsError> {
-        // Take the stamps first, so that a change during the read triggers a reload.
-        let stamps = files.stamps();
-        let tls = files.tls(&serving)?;
-        Ok(Arc::new(Self { files, serving, last: Mutex::new(Last { stamps, tls }) }))
+        let paths = files.users.iter().chain(files.front_proxy.iter().map(|(path, _)| path)).cloned().collect();
+        Ok(Arc::new(Self(Reloading::new(paths, move || files.tls(&serving))?)))
     }
 
     /// Returns the configuration for a new connection, reloading it if the files changed.
     #[must_use]
     pub fn now(&self) -> Tls {
-        let stamps = self.files.stamps();
-        let mut last = self.last.lock();
-        if stamps != last.stamps {
-            last.stamps = stamps;
-            let path = self.files.users.as_deref().map(|path| tracing::field::display(path.display()));
-            match self.files.tls(&self.serving) {
-                Ok(tls) => {
-                    tracing::info!(path, "reloaded the client CAs because their files changed");
-                    last.tls = tls;
-                }
-                Err(error) => tracing::warn!(
-                    path,
-                    error = &error as &dyn std::error::Error,
-                    "cannot reload the client CAs; keeping the previous ones"
-                ),
-            }
-        }
-        last.tls.clone()
+        Tls::clone(&self.0.now())
     }
 }

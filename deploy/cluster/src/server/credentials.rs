@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::Result;
 use jiff::Timestamp;
+use kontiki_api::revocation::Revocations;
 use kontiki_client::{Client, https::HttpsConfig};
 use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
 use kontiki_node::{
@@ -19,6 +20,7 @@ use crate::{
     agent,
     certificates::{self, Validity},
     keys, operator,
+    revocation::{ADMIN_USER, SERVER_USER},
 };
 
 const API_SERVER: &str = "apiserver";
@@ -28,6 +30,8 @@ const STORE: &str = "store";
 /// Bundle of the cluster CA and node CA certificates.
 const CLIENT_CAS: &str = "client-ca.crt";
 const ADMIN: &str = "admin";
+/// The client certificate for calls to other servers. Unlike the admin's, it cannot be revoked.
+const SERVER_CLIENT: &str = "server-client";
 /// Maximum number of Raft learners, which allows several servers to join at once.
 const LEARNERS_MAX: usize = 8;
 
@@ -45,6 +49,7 @@ impl Enrolled {
             kubelet_client: certificates::paths(&pki, KUBELET_CLIENT),
             proxy_client: Some(certificates::paths(&pki, FRONT_PROXY_CLIENT)),
             front_proxy_ca: Some(pki.join("front-proxy-ca.crt")),
+            kubelet_serving_ca: Some((pki.join("node-ca.crt"), pki.join("node-ca.key"))),
             signing_ca: Some((pki.join("ca.crt"), pki.join("ca.key"))),
             encryption: Some(self.options.encryption.clone().unwrap_or_else(|| (pki.join(keys::ENCRYPTION), true))),
         }
@@ -98,6 +103,20 @@ impl Enrolled {
 
     /// Reissues all of the server's certificates and the admin kubeconfig. Components reload the certificate files automatically.
     pub(crate) fn sign_certificates(&self) -> Result<()> {
+        self.sign_after(&self.revocations.lock())
+    }
+
+    /// Reissues the certificates if `list` newly revokes the admin, or an earlier node with this server's name.
+    pub(crate) fn replace_revoked_certificates(&self, list: &Revocations) -> Result<()> {
+        let (mut known, node_user) = (self.revocations.lock(), certificates::node_user(&self.name()));
+        if [ADMIN_USER, node_user.as_str()].iter().any(|user| list.earliest_not_before(user) > known.earliest_not_before(user)) {
+            self.sign_after(list)?;
+        }
+        known.clone_from(list);
+        Ok(())
+    }
+
+    fn sign_after(&self, revocations: &Revocations) -> Result<()> {
         let (state, pki) = (self.state.get(), self.options.pki());
         let validity = Validity::starting(Timestamp::now(), self.options.certificate_lifetime)?;
         let (ca, node_ca) = (Authority::read(&pki, keys::CA)?, Authority::read(&pki, keys::NODE_CA)?);
@@ -106,6 +125,10 @@ impl Enrolled {
         let (dns_names, addresses) = self.api_sans()?;
         let master = |common_name| Leaf { common_name, organizations: &["system:masters"], ..Leaf::default() };
         let node_user = certificates::node_user(&state.name);
+        let sign = |ca: &Authority, leaf: &Leaf<'_>| {
+            let earliest = revocations.earliest_not_before(leaf.common_name).unwrap_or(validity.not_before);
+            Validity { not_before: earliest.max(validity.not_before), ..validity }.sign(ca, leaf)
+        };
         let leaves = [
             (
                 API_SERVER,
@@ -113,17 +136,17 @@ impl Enrolled {
                 Leaf { common_name: "kube-apiserver", organizations: &[], dns_names: &dns_names, addresses: &addresses },
             ),
             (KUBELET_CLIENT, &ca, master("kube-apiserver-kubelet-client")),
+            (SERVER_CLIENT, &ca, master(SERVER_USER)),
             (FRONT_PROXY_CLIENT, &front_proxy_ca, Leaf { common_name: "front-proxy-client", ..Leaf::default() }),
             (STORE, &store_ca, Leaf { common_name: &state.name, addresses: &state.addresses, ..Leaf::default() }),
             (agent::CERTIFICATE, &node_ca, certificates::node_leaf(&node_user, &state.addresses)),
         ];
         for (name, ca, leaf) in leaves {
-            certificates::write(&pki, name, &validity.sign(ca, &leaf)?)?;
+            certificates::write(&pki, name, &sign(ca, &leaf)?)?;
         }
-        let admin = validity.sign(&ca, &master("kubernetes-admin"))?;
+        let admin = sign(&ca, &master(ADMIN_USER))?;
         certificates::write(&pki, ADMIN, &admin)?;
-        let kubeconfig =
-            operator::kubeconfig_text("kubernetes-admin", &self.url(), &self.server_urls(), ca.certificate(), &admin)?;
+        let kubeconfig = operator::kubeconfig_text(ADMIN_USER, &self.url(), &self.server_urls(), ca.certificate(), &admin)?;
         write_atomically(&self.options.kubeconfig, kubeconfig.as_bytes(), SECRET)?;
         *self.validity.lock() = validity;
         Ok(())
@@ -133,9 +156,9 @@ impl Enrolled {
         read_text(&self.options.pki().join("ca.crt"))
     }
 
-    /// An admin client that connects to the given servers.
+    /// A client with all permissions that connects to the given servers.
     pub(crate) fn admin_client(&self, servers: Vec<String>) -> Result<Client> {
-        let identity = files::reloading_certificate(&certificates::paths(&self.options.pki(), ADMIN))?;
+        let identity = files::reloading_certificate(&certificates::paths(&self.options.pki(), SERVER_CLIENT))?;
         let config = HttpsConfig { servers, authority_pem: self.ca_certificate()?, identity: Some(identity), token_file: None };
         Ok(Client::https(config, &client::user_agent("kontiki"))?)
     }

@@ -10,9 +10,8 @@ use http::Uri;
 use kontiki_api::resources::{CONFIG_MAPS, NAMESPACES};
 use kontiki_client::{
     Client, DeleteOptions, ListParams,
-    https::{self, HttpsConfig},
+    https::{HttpsConfig, HttpsTransport},
 };
-use kontiki_pki::Pair;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -97,12 +96,10 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
 
 /// An admin client that connects through the host port, as users do.
 fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
-    let administrator = Pair::read(&paths.pki(), "admin")?;
-    let authority_pem = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
-    let identity = Some(https::identity(&administrator.certificate, &administrator.key)?);
     let servers = vec![format!("https://127.0.0.1:{}", spec.port)];
-    let config = HttpsConfig { servers, authority_pem, identity, token_file: None };
-    Client::https(config, "kontiki-chaos").context("create an API client")
+    let config = HttpsConfig { servers, identity: Some(crate::credentials::supervisor(paths)?), ..HttpsConfig::default() };
+    let transport = HttpsTransport::with_ca_file(config, paths.pki().join("ca.crt")).context("create an API client")?;
+    Ok(Client::new(std::sync::Arc::new(transport), "kontiki-chaos"))
 }
 
 async fn create_namespace(client: &Client) -> Result<()> {

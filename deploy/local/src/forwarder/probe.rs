@@ -6,21 +6,35 @@ use anyhow::{Context, Result};
 use http_body_util::Empty;
 use hyper::{Request, StatusCode, body::Bytes};
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
+use kontiki_host::reload::Reloading;
+use kontiki_node::files::read_text;
+use rustls::{
+    client::ResolvesClientCert,
+    pki_types::{CertificateDer, ServerName, pem::PemObject},
+};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+
+use crate::{credentials, paths::Paths};
 
 /// Timeout of one probe.
 const DEADLINE: Duration = Duration::from_millis(750);
 
-/// Requests `/readyz` without a client certificate; the endpoint allows anonymous access.
+/// Requests `/readyz` with the supervisor's certificate, because anonymous requests may be off.
 pub struct Probe {
-    connector: TlsConnector,
+    connector: Reloading<TlsConnector>,
 }
 
 impl Probe {
-    /// Creates a probe that trusts the cluster's CA.
-    pub fn new(authority_pem: &str) -> Result<Self> {
+    /// Creates a probe that trusts the cluster's current CAs.
+    pub fn new(paths: &Paths) -> Result<Self> {
+        let (ca, identity) = (paths.pki().join("ca.crt"), credentials::supervisor(paths)?);
+        // A new connector has no sessions, which would be resumed with the previous client certificate.
+        let files = vec![ca.clone(), paths.pki().join("supervisor.key")];
+        Ok(Self { connector: Reloading::new(files, move || Self::connector(&read_text(&ca)?, Arc::clone(&identity)))? })
+    }
+
+    fn connector(authority_pem: &str, identity: Arc<dyn ResolvesClientCert>) -> Result<TlsConnector> {
         let mut roots = rustls::RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(authority_pem.as_bytes()) {
             roots
@@ -31,8 +45,8 @@ impl Probe {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .context("choose TLS 1.3")?
             .with_root_certificates(roots)
-            .with_no_client_auth();
-        Ok(Self { connector: TlsConnector::from(Arc::new(config)) })
+            .with_client_cert_resolver(identity);
+        Ok(TlsConnector::from(Arc::new(config)))
     }
 
     /// Whether `/readyz` returns 200 within the timeout.
@@ -51,7 +65,7 @@ impl Probe {
 
     async fn request(&self, server: SocketAddr, path: &str) -> Result<StatusCode> {
         let stream = TcpStream::connect(server).await?;
-        let stream = self.connector.connect(ServerName::IpAddress(server.ip().into()), stream).await?;
+        let stream = self.connector.now().connect(ServerName::IpAddress(server.ip().into()), stream).await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let connection = tokio::spawn(connection);
         let request = Request::get(path).header("host", "kontiki").body(Empty::<Bytes>::new())?;

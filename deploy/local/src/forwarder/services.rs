@@ -13,10 +13,9 @@ use anyhow::{Context, Result};
 use kontiki_api::resources::SERVICES;
 use kontiki_client::{
     Client, Error, Patch,
-    https::{self, HttpsConfig, HttpsTransport},
+    https::{HttpsConfig, HttpsTransport},
     reflector::{ObjectKey, Reflector, ReflectorOptions},
 };
-use kontiki_pki::Pair;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
@@ -116,7 +115,7 @@ pub struct ForwardedPorts {
     pub spread: BTreeSet<u16>,
 }
 
-/// A client with the administrator's certificate, for use on the link's thread.
+/// A client with the supervisor's certificate, for use on the link's thread.
 pub fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
     client_of(paths, spec.api_servers())
 }
@@ -127,11 +126,8 @@ pub fn client_of(paths: &Paths, servers: Vec<String>) -> Result<Client> {
 }
 
 pub(super) fn transport(paths: &Paths, servers: Vec<String>) -> Result<Arc<HttpsTransport>> {
-    let administrator = Pair::read(&paths.pki(), "admin")?;
-    let authority_pem = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
-    let identity = Some(https::identity(&administrator.certificate, &administrator.key)?);
-    let config = HttpsConfig { servers, authority_pem, identity, token_file: None };
-    HttpsTransport::new(config).map(Arc::new).context("create an API client")
+    let config = HttpsConfig { servers, identity: Some(crate::credentials::supervisor(paths)?), ..HttpsConfig::default() };
+    HttpsTransport::with_ca_file(config, paths.pki().join("ca.crt")).map(Arc::new).context("create an API client")
 }
 
 /// Watches the Services until `cancel`.

@@ -43,7 +43,9 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&
         "backup-interval": "off",
     });
     let certificate = join::kubelet_certificate(paths, node);
-    let agent = settings::explicit_agent(paths, spec, node, &certificate, &certificate);
+    let mut agent = settings::explicit_agent(paths, spec, node, &certificate, &certificate);
+    // The server's own file, which a CA rotation updates.
+    agent["ca-file"] = json!(join::state_directory(paths, node).join("pki/ca.crt"));
     Ok(Identity { agent, server: Some(settings::merged(server, membership)) })
 }
 

@@ -6,11 +6,7 @@
 mod options;
 mod signing_keys;
 
-use std::{
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use kontiki_apiserver::{

@@ -7,14 +7,19 @@ use anyhow::{Context, Result};
 use kontiki_apiserver::{component::Component, service::Handle};
 use kontiki_client::Client;
 use kontiki_controllers::{
-    certificates::Signer, failover::Delay, node_ipam::Network, node_lifecycle::Rates, vertical_autoscaler,
+    certificates::{Signer, Signers},
+    failover::Delay,
+    node_ipam::Network,
+    node_lifecycle::Rates,
+    vertical_autoscaler,
 };
+use kontiki_host::reload::Reloading;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     client,
-    files::{Pair, read_text},
+    files::{Pair, read_text, reloading_ca},
 };
 
 /// Port of kube-controller-manager.
@@ -26,6 +31,8 @@ pub const SCHEDULER_PORT: u16 = 10259;
 pub struct ControllerOptions {
     /// CA that signs approved CertificateSigningRequests. Without it they stay unsigned.
     pub signing_ca: Option<Pair>,
+    /// CA that signs `kubernetes.io/kubelet-serving` requests instead of `signing_ca`.
+    pub kubelet_serving_ca: Option<Pair>,
     /// Pod CIDRs from which each node gets a range: one, or one for each IP family.
     pub pod_networks: Vec<Network>,
     /// How long an auto-generated legacy ServiceAccount token may stay unused.
@@ -42,20 +49,28 @@ pub struct ControllerOptions {
 
 impl ControllerOptions {
     /// Reads the files. `root_ca` is the PEM certificate that is published in every namespace, for pods to verify the API server.
-    pub(crate) fn prepare(self, root_ca: String) -> Result<Controllers> {
-        let signer = |(certificate, key): &Pair| {
-            let signer = Signer::from_pem(&read_text(certificate)?, &read_text(key)?);
-            signer.map(Arc::new).with_context(|| format!("cluster signing CA {}", certificate.display()))
+    pub(crate) fn prepare(self, root_ca: Reloading<String>) -> Result<Controllers> {
+        let signers = Signers {
+            cluster: self.signing_ca.clone().map(signer).transpose()?,
+            kubelet_serving: self.kubelet_serving_ca.clone().map(signer).transpose()?,
         };
-        Ok(Controllers { root_ca, signer: self.signing_ca.as_ref().map(signer).transpose()?, options: self })
+        Ok(Controllers { root_ca: Arc::new(root_ca), signers, options: self })
     }
+}
+
+fn signer((certificate, key): Pair) -> Result<Arc<Reloading<Signer>>> {
+    let signer = Reloading::new(vec![certificate.clone(), key.clone()], move || -> Result<Signer> {
+        let signer = Signer::from_pem(&read_text(&certificate)?, &read_text(&key)?);
+        signer.with_context(|| format!("cluster signing CA {}", certificate.display()))
+    });
+    signer.map(Arc::new)
 }
 
 /// The controllers' configuration, with its files read.
 pub(crate) struct Controllers {
     options: ControllerOptions,
-    root_ca: String,
-    signer: Option<Arc<Signer>>,
+    root_ca: Arc<Reloading<String>>,
+    signers: Signers,
 }
 
 impl Controllers {
@@ -64,7 +79,7 @@ impl Controllers {
             client,
             identity,
             root_ca: self.root_ca,
-            signer: self.signer,
+            signers: self.signers,
             pod_networks: self.options.pod_networks,
             legacy_token_clean_up_period: self.options.legacy_token_clean_up_period,
             vertical_autoscaler: self.options.vertical_autoscaler,
@@ -103,7 +118,7 @@ impl Components {
         root_ca: &Path,
         has_scheduler: bool,
     ) -> Result<Self> {
-        let controllers = controllers.map(|options| options.prepare(read_text(root_ca)?)).transpose()?;
+        let controllers = controllers.map(|options| options.prepare(reloading_ca(root_ca)?)).transpose()?;
         Ok(Self { identity: identity(server_name), controllers, has_scheduler })
     }
 

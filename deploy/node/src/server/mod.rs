@@ -50,6 +50,8 @@ pub struct Credentials {
     pub front_proxy_ca: Option<PathBuf>,
     /// CA that signs CertificateSigningRequests.
     pub signing_ca: Option<Pair>,
+    /// CA that signs `kubernetes.io/kubelet-serving` requests instead of `signing_ca`.
+    pub kubelet_serving_ca: Option<Pair>,
     /// An EncryptionConfiguration, and whether it is reloaded when it changes.
     pub encryption: Option<(PathBuf, bool)>,
 }

@@ -1,7 +1,7 @@
 //! The transport of a standalone component: a long-running client of an arbitrary API server.
 //!
-//! It reloads the kubeconfig when the credentials stop working, logs why requests fail, and returns an empty list for a built-in
-//! resource that the server does not serve, so that no informer blocks on it.
+//! It reloads the kubeconfig when it changes or the credentials stop working, logs why requests fail, and returns an empty list
+//! for a built-in resource that the server does not serve, so that no informer blocks on it.
 
 use std::{
     collections::BTreeSet,
@@ -23,6 +23,7 @@ use kontiki_client::{
     Error,
     transport::{ResponseBody, Transport},
 };
+use kontiki_host::reload::Reloading;
 use parking_lot::Mutex;
 
 use crate::kubeconfig::CurrentContext;
@@ -34,8 +35,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) struct Connection {
     kubeconfig: PathBuf,
-    ca: String,
-    transport: Mutex<Arc<dyn Transport>>,
+    /// Follows the kubeconfig itself; [`Self::reload`] picks up the files that it refers to.
+    transport: Reloading<Mutex<Arc<dyn Transport>>>,
     is_connected: AtomicBool,
     reloads: Throttle,
     warnings: Throttle,
@@ -58,23 +59,22 @@ impl Throttle {
     }
 }
 
+fn connect(kubeconfig: &Path) -> Result<Arc<dyn Transport>> {
+    let cluster = CurrentContext::read(kubeconfig)?;
+    cluster.transport(vec![cluster.url.clone()])
+}
+
 impl Connection {
     pub(super) fn open(kubeconfig: &Path) -> Result<Self> {
-        let cluster = CurrentContext::read(kubeconfig)?;
+        let path = kubeconfig.to_owned();
         Ok(Self {
             kubeconfig: kubeconfig.to_owned(),
-            ca: cluster.config.authority_pem.clone(),
-            transport: Mutex::new(cluster.transport(vec![cluster.url.clone()])?),
+            transport: Reloading::new(vec![path.clone()], move || connect(&path).map(Mutex::new))?,
             is_connected: AtomicBool::new(false),
             reloads: Throttle::default(),
             warnings: Throttle::default(),
             unserved: Mutex::default(),
         })
-    }
-
-    /// The PEM CA certificates read from the kubeconfig at startup.
-    pub(super) fn ca(&self) -> &str {
-        &self.ca
     }
 
     /// Whether the latest request reached the API server and was authenticated.
@@ -92,8 +92,8 @@ impl Connection {
     /// causes a 401.
     fn reload(&self) {
         if self.reloads.allows(RELOAD_INTERVAL) {
-            match CurrentContext::read(&self.kubeconfig).and_then(|cluster| cluster.transport(vec![cluster.url.clone()])) {
-                Ok(transport) => *self.transport.lock() = transport,
+            match connect(&self.kubeconfig) {
+                Ok(transport) => *self.transport.recent().lock() = transport,
                 Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot read the kubeconfig again"),
             }
         }
@@ -111,7 +111,7 @@ impl Connection {
 impl Transport for Connection {
     async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Error> {
         let (is_read, uri) = (request.method() == Method::GET, request.uri().clone());
-        let transport = Arc::clone(&self.transport.lock());
+        let transport = Arc::clone(&self.transport.recent().lock());
         let result = transport.send(request).await;
         let status = result.as_ref().ok().map(Response::status);
         let is_connected = status.is_some_and(|status| status != StatusCode::UNAUTHORIZED);

@@ -15,6 +15,7 @@ use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_client::Client;
+use kontiki_host::reload::Reloading;
 use prometheus_client::registry::Registry;
 use rustls::{
     RootCertStore, ServerConfig,
@@ -48,12 +49,13 @@ const METRICS: &str = "/metrics";
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 
 /// Where and how a standalone component serves its health checks and metrics.
+#[derive(Clone)]
 pub struct EndpointOptions {
     /// The listen address.
     pub address: SocketAddr,
     /// The serving certificate, reloaded when it changes; a self-signed one by default.
     pub certificate: Option<Pair>,
-    /// CA bundle that verifies client certificates. If `None`, clients need a bearer token.
+    /// CA bundle that verifies client certificates, reloaded when it changes. If `None`, clients need a bearer token.
     pub client_ca: Option<PathBuf>,
 }
 
@@ -70,7 +72,8 @@ impl Endpoints {
 
     /// Opens the port, and serves it in the background until `cancel`.
     pub(super) async fn start(self: Arc<Self>, options: &EndpointOptions, cancel: CancellationToken) -> Result<()> {
-        let tls = acceptor(options)?;
+        let files = options.clone();
+        let tls = Reloading::new(options.client_ca.iter().cloned().collect(), move || acceptor(&files))?;
         let listener = TcpListener::bind(options.address).await;
         let listener =
             listener.with_context(|| format!("listen on {}; choose another --secure-port, or 0 for none", options.address))?;
@@ -78,13 +81,13 @@ impl Endpoints {
         Ok(())
     }
 
-    async fn accept(self: Arc<Self>, listener: TcpListener, tls: TlsAcceptor) {
+    async fn accept(self: Arc<Self>, listener: TcpListener, tls: Reloading<TlsAcceptor>) {
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                     Ok((stream, _)) => {
-                        connections.spawn(timeout(CONNECTION_LIFETIME, Arc::clone(&self).serve(stream, tls.clone())));
+                        connections.spawn(timeout(CONNECTION_LIFETIME, Arc::clone(&self).serve(stream, tls.now())));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a connection");
@@ -100,7 +103,7 @@ impl Endpoints {
         }
     }
 
-    async fn serve(self: Arc<Self>, stream: TcpStream, tls: TlsAcceptor) -> Result<()> {
+    async fn serve(self: Arc<Self>, stream: TcpStream, tls: Arc<TlsAcceptor>) -> Result<()> {
         let stream = timeout(READ_TIMEOUT, tls.accept(stream)).await??;
         let user = access::certificate_user(stream.get_ref().1);
         let service = service_fn(move |request: Request<Incoming>| {

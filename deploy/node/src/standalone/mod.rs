@@ -16,6 +16,7 @@ use anyhow::{Context, Result, bail};
 use futures::future::BoxFuture;
 use kontiki_api::resources::LEASES;
 use kontiki_client::Client;
+use kontiki_host::reload::Reloading;
 use prometheus_client::registry::Registry;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
@@ -24,7 +25,8 @@ pub use self::endpoints::EndpointOptions;
 use self::{connection::Connection, endpoints::Endpoints};
 use crate::{
     client,
-    files::read_text,
+    files::reloading_ca,
+    kubeconfig::CurrentContext,
     server::components::{self, ControllerOptions},
 };
 
@@ -33,7 +35,7 @@ const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Configuration that the scheduler and the controllers have in common.
 pub struct Options {
-    /// Path of the kubeconfig. It is reloaded when a request fails to connect or to authenticate.
+    /// Path of the kubeconfig. It is reloaded when it changes, and when a request fails to connect or to authenticate.
     pub kubeconfig: PathBuf,
     /// The health and metrics endpoints; `None` disables them.
     pub endpoints: Option<EndpointOptions>,
@@ -55,10 +57,16 @@ pub async fn run_controllers(
     cancel: CancellationToken,
 ) -> Result<()> {
     let process = Process::open(&options.kubeconfig, "kube-controller-manager")?;
-    let root_ca = root_ca.map_or_else(|| Ok(process.connection.ca().to_owned()), read_text)?;
+    let root_ca = root_ca.map_or_else(|| ca_of(options.kubeconfig.clone()), reloading_ca)?;
     let controllers = controllers.prepare(root_ca)?.connect(process.client.clone(), identity()?);
     let work = kontiki_controllers::run(controllers, cancel.clone());
     process.run(options.endpoints, components::registry(kontiki_controllers::metrics::register), work, &cancel).await
+}
+
+fn ca_of(kubeconfig: PathBuf) -> Result<Reloading<String>> {
+    Reloading::new(vec![kubeconfig.clone()], move || {
+        CurrentContext::read(&kubeconfig).map(|cluster| cluster.config.authority_pem)
+    })
 }
 
 fn identity() -> Result<String> {

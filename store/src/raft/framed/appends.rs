@@ -30,6 +30,7 @@ impl AppendChannel {
     }
 
     /// Sends `requests` as fast as the peer accepts them and yields the responses. Ends after the last expected response.
+    /// An outdated connection takes no further requests; openraft continues with them in a new stream.
     pub async fn stream<'s, S>(
         &'s mut self,
         network: &Network,
@@ -59,8 +60,9 @@ impl<S: Stream<Item = pb::AppendRequest> + Unpin> Appends<'_, S> {
     /// Sends ready requests until the connection applies backpressure. Returns whether everything has been flushed.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Result<bool, IoError> {
         let Some(line) = &mut self.line else { return Ok(true) };
+        let is_current = !line.get_ref().is_outdated();
         let mut line = Pin::new(line);
-        while let Poll::Ready(room) = Sink::<pb::AppendRequest>::poll_ready(line.as_mut(), context) {
+        while is_current && let Poll::Ready(room) = Sink::<pb::AppendRequest>::poll_ready(line.as_mut(), context) {
             room?;
             let Poll::Ready(Some(request)) = self.requests.poll_next_unpin(context) else { break };
             self.due += usize::from(!request.unanswered);
@@ -95,7 +97,7 @@ impl<S: Stream<Item = pb::AppendRequest> + Unpin> Stream for Appends<'_, S> {
                 this.line = None;
                 Poll::Ready(Some(Err(answer.and_then(Result::err).unwrap_or_else(ended))))
             }
-            Poll::Pending if sent && this.due == 0 && this.requests.is_done() => {
+            Poll::Pending if sent && this.due == 0 && (this.requests.is_done() || line.get_ref().is_outdated()) => {
                 this.way.0 = this.line.take();
                 Poll::Ready(None)
             }

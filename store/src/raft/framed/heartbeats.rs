@@ -57,7 +57,7 @@ impl Heartbeats {
         request: pb::AppendRequest,
         round_trip: &Histogram,
     ) -> Result<pb::AppendResponse, IoError> {
-        if self.missed >= MISSED_MAX {
+        if self.missed >= MISSED_MAX || self.line.as_ref().is_some_and(|line| line.get_ref().is_outdated()) {
             *self = Self::default();
         }
         self.missed += 1;

@@ -7,6 +7,8 @@
 //! unless its outstanding responses are counted, as for heartbeats.
 
 pub mod appends;
+#[doc(hidden)]
+pub mod fuzz;
 pub mod heartbeats;
 pub mod reverse;
 pub mod serve;
@@ -146,9 +148,9 @@ fn framed<I: Message + Default>(connection: Connection, other: Other) -> Line<I>
     line
 }
 
-/// Whether an idle connection still appears open. No response is outstanding, so readability can only mean that it was closed.
+/// Whether an idle connection can be reused. No response is outstanding, so readability can only mean that it was closed.
 fn is_open<I: Message + Default>(line: &mut Line<I>) -> bool {
-    line.next().now_or_never().is_none()
+    !line.get_ref().is_outdated() && line.next().now_or_never().is_none()
 }
 
 fn ended() -> IoError {

@@ -1,0 +1,29 @@
+//! Keeps this server's current CAs in the ConfigMap that aggregated API servers read.
+//!
+//! Readiness does not wait for this ConfigMap: only aggregated API servers need it, and an unavailable webhook could block the
+//! write.
+
+use kontiki_api::{object::meta, registry};
+use kontiki_host::reload::POLL;
+
+use super::ensure;
+use crate::{aggregation, auth::certificate::ReloadingTls, service::Handle};
+
+/// Compares the cached ConfigMap with the CA files, and reconciles it if they differ. Never returns.
+pub async fn publish(handle: &Handle, tls: &ReloadingTls) {
+    let (options, storage) = (&handle.server().options, &handle.server().storage);
+    // Servers behind a load balancer may advertise the same address.
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let server = format!("{host}{}", options.advertise);
+    loop {
+        let (key, wanted) = options.trust.renewed(&tls.now()).config_map(&server);
+        let (namespace, name) = (meta::namespace(&wanted), meta::name(&wanted));
+        let is_current = registry::of(&key)
+            .and_then(|resource| storage.get_cached(resource, namespace, name).ok())
+            .is_some_and(|found| aggregation::reconciled(&found.encoded.value(), &wanted).is_none());
+        if !is_current && let Err(message) = ensure(handle, &key, &wanted).await {
+            tracing::debug!(name, message, "cannot publish the CAs to aggregated API servers");
+        }
+        tokio::time::sleep(POLL.mul_f64(rand::random_range(1.0..2.0))).await;
+    }
+}

@@ -1,0 +1,57 @@
+//! Loads the keys for ServiceAccount tokens, and reloads them when their files change.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use kontiki_apiserver::auth::keys::Keys;
+use kontiki_host::reload::Reloading;
+
+use crate::files::read;
+
+/// `signing` signs and verifies, and `others` only verify. So does the optional `service-account.pub` beside a signing key
+/// named `service-account.key`: it holds the next or the previous key during a rotation.
+pub(super) fn load(signing: PathBuf, others: Vec<PathBuf>) -> Result<Keys> {
+    let optional = signing.ends_with("service-account.key").then(|| signing.with_extension("pub"));
+    let paths = [&signing].into_iter().chain(&others).chain(&optional).cloned().collect();
+    let files = Reloading::new(paths, move || -> Result<Keys> {
+        let mut keys = Keys::from_pem(&read(&signing)?).context("ServiceAccount key")?;
+        let present = optional.iter().filter(|path| path.metadata().is_ok_and(|file| file.len() > 0));
+        for path in others.iter().chain(present) {
+            keys = keys.trusting(&read(path)?).with_context(|| format!("ServiceAccount key {}", path.display()))?;
+        }
+        Ok(keys)
+    });
+    files.map(Keys::of_files)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use kontiki_host::files::{SECRET, write_atomically};
+
+    use super::*;
+
+    #[test]
+    fn token_of_the_previous_key_is_valid_until_its_public_key_is_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let [private, public] = ["service-account.key", "service-account.pub"].map(|name| directory.path().join(name));
+        let [old, new] = [(); 2].map(|()| kontiki_pki::service_account_key().unwrap());
+        write_atomically(&private, old.0.as_bytes(), SECRET).unwrap();
+        let keys = load(private.clone(), Vec::new()).unwrap();
+        // Signing checks the files at once.
+        let sign = || keys.sign(&Default::default()).unwrap();
+        let published = || keys.web_keys()["keys"].as_array().unwrap().len();
+        let before = sign();
+
+        write_atomically(&public, old.1.as_bytes(), SECRET).unwrap();
+        write_atomically(&private, new.0.as_bytes(), SECRET).unwrap();
+        let after = sign();
+        assert!(keys.verify(&before).is_some() && keys.verify(&after).is_some());
+        assert_eq!(published(), 2);
+
+        std::fs::remove_file(&public).unwrap();
+        assert!(keys.verify(&sign()).is_some() && keys.verify(&after).is_some());
+        assert!(keys.verify(&before).is_none(), "the cached verification is discarded");
+        assert_eq!(published(), 1);
+    }
+}
