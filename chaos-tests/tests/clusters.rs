@@ -1,5 +1,6 @@
 //! The tests that drive the built binary. Each has its own machine and cluster, so they run in any order and in parallel.
 
+mod access;
 mod chaos;
 mod end_to_end;
 #[path = "common/explicit.rs"]
@@ -23,6 +24,7 @@ use kontiki_chaos_tests::{
 
 fn main() -> ExitCode {
     suites::run([
+        ("access", access::cases()),
         ("chaos", chaos::cases()),
         ("end_to_end", end_to_end::cases()),
         ("failover", failover::cases()),

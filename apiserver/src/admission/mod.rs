@@ -13,10 +13,12 @@ mod assigned_node;
 mod certificates;
 mod chain;
 mod claim_status;
+mod cluster_records;
 mod configuration;
 mod context;
 mod defaults;
 mod device_admin;
+mod expelled_nodes;
 pub mod flow_control;
 mod limit_ranger;
 pub mod lookup;
@@ -83,6 +85,8 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(assigned_node::NodeDeclaredFeatureValidator),
         Box::new(assigned_node::PodResizeValidator),
         Box::new(role_grants::RoleGrants),
+        Box::new(cluster_records::ClusterRecords),
+        Box::new(expelled_nodes::ExpelledNodes),
         Box::new(parameters::ParameterGrants),
         Box::new(flow_control::MandatoryFlowControl),
         Box::new(device_admin::DeviceAdminAccess),

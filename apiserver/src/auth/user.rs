@@ -30,6 +30,16 @@ pub enum Anonymous {
 }
 
 impl Anonymous {
+    /// Also allows anonymous requests for `paths`.
+    pub fn allow(&mut self, paths: &[&str]) {
+        let paths = paths.iter().copied().map(str::to_owned);
+        match self {
+            Self::Everywhere => {}
+            Self::Nowhere => *self = Self::Paths(paths.collect()),
+            Self::Paths(known) => known.extend(paths),
+        }
+    }
+
     /// Whether anonymous requests are allowed for `path`.
     #[must_use]
     pub fn admits(&self, path: &str) -> bool {

@@ -7,6 +7,7 @@
 pub mod continue_token;
 mod create;
 mod event_leases;
+mod expulsion;
 mod guard;
 pub mod keys;
 pub mod leader_loss;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kontiki_api::{
     object::{Encoded, readable_bytes, stored_bytes},
     registry::Resource,
-    resources::EVENTS,
+    resources::{EVENTS, NODES},
     status::Status,
 };
 use kontiki_proto::{etcdserverpb as pb, mvccpb};
@@ -267,6 +267,9 @@ impl Transaction<'_> {
             }
             Outcome::Remove(shown, guard) => {
                 request.success.push(delete(&self.key));
+                if self.resource.key == NODES {
+                    request.success.extend(Box::pin(self.storage.expel(&shown)).await?);
+                }
                 (stored_bytes(&shown), None, guard)
             }
         };

@@ -33,7 +33,7 @@ fn changes(host: &Host) -> Result<()> {
         host,
         &[object("v1", "Node", "agent", json!({ "spec": { "podCIDR": "10.244.9.0/24", "podCIDRs": ["10.244.9.0/24"] } }))],
     )?;
-    pair.agent.start(&pair.join)?;
+    pair.agent.start(&format!("agent --join {} --token {}", pair.server.url(), pair.server.kontiki("token create")?.trim()))?;
     wait("the pod has a new sandbox", || contains(&pair.pod_address("agent")?, "10.244.9."))?;
     pair.agent.shell("test -e /var/log/terminated; ! ip address | grep '10.244.[0-8]'")?;
     pair.check_traffic()

@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
+    ca_rotation,
     certificates::{self, Validity},
     join_client::{self, CallError, Join, ServerUrl},
     machine,
@@ -112,8 +113,13 @@ pub struct Enrolled {
     /// The machine's current addresses, which may not be in its certificate yet.
     addresses: Vec<IpAddr>,
     _lock: File,
+    ca_hint: watch::Sender<ca_rotation::agent::Hint>,
+    /// Serializes renewals, so that a delayed certificate from a former CA cannot replace a newer one.
+    renewing: tokio::sync::Mutex<()>,
     /// Whether, at the last check, the `--join` URL served the current epoch and no voter was directly reachable.
     needs_join_url: AtomicBool,
+    /// Whether a server has refused the node's certificate since the last renewal.
+    is_refused: AtomicBool,
 }
 
 /// Joins the cluster at the first start. A later start contacts no server.
@@ -143,7 +149,10 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
         pki,
         addresses,
         _lock: lock,
+        ca_hint: watch::Sender::new((0, None)),
+        renewing: tokio::sync::Mutex::default(),
         needs_join_url: AtomicBool::new(false),
+        is_refused: AtomicBool::new(false),
     })
 }
 
@@ -212,10 +221,17 @@ impl Enrolled {
             stop.cancel();
             std::future::pending::<()>().await;
         };
+        let rotate_cas = Box::pin(ca_rotation::agent::run(
+            Client::new(transport.clone(), &client::user_agent("kubelet")),
+            &self.options.data_dir,
+            self.ca_hint.subscribe(),
+            || self.renew(self.state.get().name),
+        ));
         tokio::select! {
             result = agent::run_with(options, Arc::clone(&transport), Some(renewal), stop.clone(), machine_stops.clone()) => result?,
             () = self.follow_cluster(transport, rotation_sender) => {}
             () = self.keep_certificate_current(rotation, renewal_sender) => {}
+            () = rotate_cas => {}
             () = stop_after_move => {}
         }
         Ok(if has_moved && !cancel.is_cancelled() && !machine_stops.is_cancelled() {
@@ -244,8 +260,11 @@ impl Enrolled {
         let client = Client::new(transport.clone(), &client::user_agent("kubelet"));
         loop {
             let poll = async {
-                let response = client.request(http::Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await?;
-                self.adopt(serde_json::from_slice(&response)?, &rotation)
+                let response = client.request(http::Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await;
+                if response.as_ref().is_err_and(|error| error.status().is_some_and(|status| status.code == 401)) {
+                    self.is_refused.store(true, Ordering::Relaxed);
+                }
+                self.adopt(serde_json::from_slice(&response?)?, &rotation)
             };
             // Log at debug level only, because the kubelet already reports an unreachable API server.
             let polled = poll.await.inspect_err(|error| tracing::debug!("cannot update the list of servers: {error:#}"));
@@ -268,6 +287,8 @@ impl Enrolled {
         ensure!(is_current && !info.servers.is_empty(), "the server's member list is outdated");
         self.state.update(|state| (state.servers, state.epoch) = (info.servers, info.epoch))?;
         rotation.send_replace(info.rotation);
+        let hint = (info.epoch, info.ca_step);
+        self.ca_hint.send_if_modified(|known| std::mem::replace(known, hint.clone()) != hint);
         Ok(())
     }
 
@@ -296,7 +317,7 @@ impl Enrolled {
             // A lagging server may report an outdated rotation, so renew at most once per report.
             let is_rotated = rotation.has_changed().unwrap_or(false)
                 && rotation.borrow_and_update().as_ref().is_some_and(|rotation| *rotation != state.rotation);
-            let has_failed = failure.borrow().is_some();
+            let has_failed = self.is_refused.swap(false, Ordering::Relaxed) || failure.borrow().is_some();
             if is_rotated || has_failed || self.is_due() || state.addresses != self.addresses {
                 let (next, error) = match self.renew(state.name).await {
                     Ok(()) if self.is_due() => (
@@ -322,9 +343,10 @@ impl Enrolled {
     }
 
     async fn renew(&self, name: String) -> Result<()> {
+        let _guard = self.renewing.lock().await;
         let tls = join_client::trusting(&files::read_text(&self.pki.join("ca.crt"))?)?;
         let (node, key) = identity(&self.options, name.clone(), &self.addresses)?;
-        let mut last_error = anyhow!("no server is known");
+        let (mut last_error, mut refusal) = (anyhow!("no server is known"), None);
         for server in self.servers() {
             let rotation = match join_client::renew(&server, &tls, &node).await {
                 Ok(Issued { certificate, rotation }) => {
@@ -334,6 +356,10 @@ impl Enrolled {
                 Err(CallError::Refused(reason)) if self.options.join.token.is_ok() => {
                     join(&self.options, &self.pki, name, &self.addresses).await.context(reason)?.rotation
                 }
+                Err(CallError::Refused(reason)) => {
+                    refusal = Some(anyhow!("{server}: {reason}"));
+                    continue;
+                }
                 Err(error) => {
                     last_error = anyhow!("{server}: {error}");
                     continue;
@@ -342,6 +368,6 @@ impl Enrolled {
             tracing::info!("renewed the node's certificate");
             return self.state.update(|state| (state.rotation, state.addresses) = (rotation, self.addresses.clone()));
         }
-        Err(last_error)
+        Err(refusal.unwrap_or(last_error))
     }
 }

@@ -104,10 +104,13 @@ pub(super) enum CallError {
 }
 
 impl Join {
-    /// Fails if the token does not pin `ca`, the CA that this machine stores in `directory`.
+    /// Fails if the token does not pin `ca`, the CA that this machine stores in `directory`, or one of its predecessors.
     pub(super) fn check_same_cluster(&self, ca: &str, directory: &std::path::Path) -> Result<()> {
         ensure!(
-            self.token.as_ref().ok().is_none_or(|token| token.pins(ca)),
+            self.token
+                .as_ref()
+                .ok()
+                .is_none_or(|token| token.pins(ca) || crate::ca_rotation::files::was_pinned(directory, token)),
             "this machine belongs to another cluster than the token's; to leave that cluster, delete {}",
             directory.display()
         );
@@ -124,7 +127,11 @@ impl Join {
             // This connection is unverified; the CA in the response is checked against the token's pin.
             let unverified = tls::config(Trust::Anyone, None).map_err(anyhow::Error::msg)?;
             let claimed: Info = retry(|| call(server, &unverified, protocol::INFO, None)).await?;
-            ensure!(token.pins(&claimed.ca), "the token is for another cluster: the server's CA is not the one that it pins");
+            ensure!(
+                token.pins(&claimed.ca),
+                "the token is for another cluster, or is older than the last `kontiki cert rotate-ca`: the server's CA is not \
+                 the one that it pins"
+            );
             check_clock(claimed.time, Timestamp::now())?;
             let tls = trusting(&claimed.ca)?;
             let request = serde_json::to_vec(&JoinRequest { token_id: token.id(), proof: token.proof(), role, node, settings })?;
@@ -196,9 +203,10 @@ async fn call<T: DeserializeOwned>(
     match status {
         StatusCode::OK => serde_json::from_slice(&body).map_err(|_| foreign()),
         _ if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => Err(CallError::Busy(message())),
-        StatusCode::UNAUTHORIZED => {
-            Err(CallError::Failed("the server allows no anonymous requests, which joining needs".to_owned()))
-        }
+        StatusCode::UNAUTHORIZED => Err(CallError::Failed(
+            "the server refuses anonymous requests: it must be upgraded, or was not started with --cluster-init or --join"
+                .to_owned(),
+        )),
         _ if request.is_none() => Err(foreign()),
         _ => Err(CallError::Refused(message())),
     }

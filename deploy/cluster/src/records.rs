@@ -1,18 +1,20 @@
 //! Token, node and rotation records, each stored as JSON in a Secret in `kube-system`.
+//!
+//! Only cluster administrators can write a record, but any reader of Secrets can read it, so it must not hold a credential.
 
 use std::net::IpAddr;
 
 use anyhow::{Context, Result};
-use base64::{Engine, prelude::BASE64_STANDARD};
 use jiff::Timestamp;
-use kontiki_api::resources::SECRETS;
+use kontiki_api::{
+    records::{self as stored, NAMESPACE},
+    resources::SECRETS,
+};
 use kontiki_client::{Client, DeleteOptions, ListParams};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::protocol::Role;
-
-const NAMESPACE: &str = "kube-system";
 
 /// A kind of record. The Secret is named `kontiki-KIND-KEY` and has the type `kontiki.io/KIND`.
 pub trait Record: Serialize + DeserializeOwned {
@@ -60,7 +62,7 @@ impl Record for TokenRecord {
     }
 }
 
-/// The owner of a node name, and the state of its certificates.
+/// The owner of a node name, and the state of its certificates. The API server reads `role` and `secret_hash` to expel a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     /// Name of the node.
@@ -78,7 +80,7 @@ pub struct NodeRecord {
 }
 
 impl Record for NodeRecord {
-    const KIND: &str = "node";
+    const KIND: &str = stored::NODE;
     fn key(&self) -> &str {
         &self.name
     }
@@ -103,16 +105,12 @@ pub async fn rotation(client: &Client) -> Result<String> {
 }
 
 fn secret_name<R: Record>(key: &str) -> String {
-    format!("kontiki-{}-{key}", R::KIND)
+    stored::secret_name(R::KIND, key)
 }
 
 fn decode<R: Record>(secret: &Value) -> Result<R> {
-    let record = || {
-        Ok::<R, anyhow::Error>(serde_json::from_slice(
-            &BASE64_STANDARD.decode(secret["data"]["record"].as_str().unwrap_or_default())?,
-        )?)
-    };
-    record().with_context(|| format!("the Secret {} in {NAMESPACE} is damaged", secret["metadata"]["name"]))
+    stored::decode(R::KIND, secret)
+        .with_context(|| format!("the Secret {} in {NAMESPACE} is damaged", secret["metadata"]["name"]))
 }
 
 /// Returns a record and its resourceVersion.
@@ -127,20 +125,14 @@ pub async fn get<R: Record>(client: &Client, key: &str) -> Result<Option<(R, Str
 }
 
 pub async fn list<R: Record>(client: &Client) -> Result<Vec<R>> {
-    let params = ListParams { field_selector: format!("type=kontiki.io/{}", R::KIND), ..ListParams::default() };
+    let params = ListParams { field_selector: format!("type={}", stored::secret_type(R::KIND)), ..ListParams::default() };
     client.list::<Value>(SECRETS, NAMESPACE, &params).await?.items.iter().map(decode).collect()
 }
 
 /// Creates a record, or updates it if `replaces` holds its current resourceVersion. Fails on a write conflict.
 pub async fn put<R: Record>(client: &Client, record: &R, replaces: Option<&str>) -> Result<()> {
     let name = secret_name::<R>(record.key());
-    let mut secret = json!({
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": { "name": name },
-        "type": format!("kontiki.io/{}", R::KIND),
-        "data": { "record": BASE64_STANDARD.encode(serde_json::to_vec(record)?) },
-    });
+    let mut secret = stored::encode(R::KIND, record.key(), record)?;
     match replaces {
         None => client.create::<Value>(SECRETS, NAMESPACE, &secret).await?,
         Some(version) => {
@@ -149,6 +141,16 @@ pub async fn put<R: Record>(client: &Client, record: &R, replaces: Option<&str>)
         }
     };
     Ok(())
+}
+
+/// Deletes a record unless it has changed since the resourceVersion `version`.
+pub async fn delete_version<R: Record>(client: &Client, key: &str, version: String) -> Result<()> {
+    let mut options = DeleteOptions::default();
+    options.preconditions.get_or_insert_default().resource_version = Some(version);
+    match client.delete(SECRETS, NAMESPACE, &secret_name::<R>(key), &options).await {
+        Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Returns whether the record existed.

@@ -107,11 +107,12 @@ pub(super) fn delete_tokens(paths: &Paths, server: &Node, nodes: &[Node]) -> Res
     files.iter().try_for_each(|file| remove_if_exists(file))
 }
 
-/// Records each agent as the owner of its node name. After a restore, the cluster's records may be missing or stale.
-pub(super) fn assign_names(paths: &Paths, spec: &ClusterSpec, server: &Node) -> Result<()> {
+/// Records each agent among `nodes` as the owner of its node name, which readmits it if its Node was deleted. After a restore,
+/// the cluster's records may be missing or stale.
+pub(super) fn assign_names(paths: &Paths, spec: &ClusterSpec, server: &Node, nodes: Vec<Node>) -> Result<()> {
     // Skip an agent that has a token but has not joined yet: it claims its own name when it joins.
     let is_settled = |node: &Node| node.role == Role::Agent && (has_joined(paths, node) || !has_token(paths, node));
-    for agent in spec.nodes().into_iter().filter(|node| spec.formation == Formation::Join && is_settled(node)) {
+    for agent in nodes.into_iter().filter(|node| spec.formation == Formation::Join && is_settled(node)) {
         let directory = state_directory(paths, &agent);
         operate(paths, server, async move |cluster| cluster.assign_name(&agent.name, agent.address.into(), &directory).await)?;
     }

@@ -99,7 +99,7 @@ pub fn readmit(cluster: &str, node: &str) -> Result<()> {
     }
     let change = Change::begin(cluster)?;
     let server = change.ready_server(&node)?;
-    join::assign_names(&paths, &spec, &server)?;
+    join::assign_names(&paths, &spec, &server, vec![node.clone()])?;
     join::issue_token(&paths, &server, vec![node])
 }
 

@@ -13,7 +13,7 @@
 //! 1. Values and schemas: `version`, `path`, `pointer`, `names`, `quantity`, `duration`, `time_zone`, `go`, `internal`, `field`,
 //!    `status`, `resources`, `schema`, `attachment`, `taint`, `cron`, `jsonpath`, `kubeconfig`.
 //! 2. Objects of any kind, and validation helpers: `strategy`, `object`, `selector`, `check`, `cidr`, `cel`, `device_selector`,
-//!    `node_selector`, `node_volume`, `zpages`.
+//!    `node_selector`, `node_volume`, `records`, `revocation`, `zpages`.
 //! 3. Encodings and updates: `decode`, `protobuf`, `managed`, `patch`.
 //! 4. Kinds: `custom`, `kinds`, `conversion`, `quota`.
 //! 5. The served resources: `registry`.
@@ -49,8 +49,10 @@ mod pointer;
 pub mod protobuf;
 pub mod quantity;
 pub mod quota;
+pub mod records;
 pub mod registry;
 pub mod resources;
+pub mod revocation;
 pub mod schema;
 pub mod selector;
 pub mod status;

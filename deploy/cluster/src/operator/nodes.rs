@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::{Cluster, NodeRecord, TokenRecord};
 use crate::{
+    expulsion,
     protocol::Role,
     records,
     state::{self, State},
@@ -23,7 +24,7 @@ impl Cluster {
         records::delete::<TokenRecord>(&self.client, &token.id()).await.map(drop)
     }
 
-    /// Records the agent with this state directory as the owner of a node name.
+    /// Records the agent with this state directory as the owner of a node name, which readmits it if it was expelled.
     pub async fn assign_name(&self, name: &str, address: IpAddr, state_directory: &Path) -> Result<()> {
         let secret_hash = token::hash(&state::node_secret(state_directory)?);
         let stored = records::get::<NodeRecord>(&self.client, name).await?;
@@ -72,5 +73,5 @@ pub(crate) async fn release_name(client: &Client, name: &str) -> Result<()> {
         let [namespace, name] = ["namespace", "name"].map(|field| pod["metadata"][field].as_str().unwrap_or_default());
         gone(client.delete(PODS, namespace, name, &at_once).await)?;
     }
-    records::delete::<NodeRecord>(client, name).await.map(drop)
+    expulsion::release(client, name).await
 }

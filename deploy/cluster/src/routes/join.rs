@@ -1,24 +1,35 @@
 //! Accepts joining machines and renews agents' certificates.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
-use kontiki_api::{resources::NODES, status::Status};
+use kontiki_api::{records::Expulsion, resources::NODES, status::Status};
 use serde_json::Value;
 
 use super::{Routes, denied, of_store, unavailable};
 use crate::{
     admission::{self, Owners},
     certificates::{self, Validity},
-    keys, machine,
+    expulsion, keys, machine,
     protocol::{Issued, JoinRequest, JoinResponse, NodeIdentity, Role},
     records::{self, NodeRecord, TokenRecord},
-    token,
+    revocation, token,
 };
+
+/// The longest wait for a revocation's cutoff to pass.
+const CUTOFF_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The refusal of an expelled node. It is not a 403, so that the node's retries do not exhaust the rate limit of its next join.
+fn expelled(reason: impl std::fmt::Display) -> Status {
+    Status::failure(410, "Gone", format!("{reason:#}"))
+}
 
 impl Routes {
     pub(super) async fn join(&self, request: JoinRequest) -> Result<JoinResponse, Status> {
         let JoinRequest { role, node, .. } = &request;
         let (client, server, now) = (&self.running.client, &self.running.server, Timestamp::now());
         let (mut token, token_version) = self.authenticate(&request).await?;
+        crate::ca_rotation::requests::check_can_join(&self.running).await?;
         admission::check_token(&token, *role, now).map_err(denied)?;
         let used = token.one_time.as_ref().map(|one_time| admission::use_once(one_time, node)).transpose().map_err(denied)?;
         let settings = server.settings();
@@ -27,7 +38,16 @@ impl Routes {
         self.check_addresses(node, *role)?;
 
         let stored = records::get::<NodeRecord>(client, &node.name).await.map_err(unavailable)?;
-        let (node_exists, members) = (self.node_exists(&node.name).await?, of_store(&self.running));
+        let node_exists = self.node_exists(&node.name).await?;
+        // Read last: a later expulsion deletes the node record, so that its update below fails.
+        let expulsion = self.expulsion(&node.name).await?.filter(|_| stored.is_none());
+        if let Some(expulsion) = &expulsion {
+            let created = expulsion::token_revision(&self.running, &token.id).await.map_err(unavailable)?;
+            expulsion::check_token(expulsion, &node.secret, created).map_err(expelled)?;
+        }
+        // No kubelet can register an expelled node, so such a Node does not belong to another machine.
+        let node_exists = node_exists && expulsion.is_none();
+        let members = of_store(&self.running);
         let owners = Owners { record: stored.as_ref().map(|(record, _)| record), node_exists, members: &members };
         admission::check_name(node, *role, &owners, now).map_err(denied)?;
         let mut record = NodeRecord {
@@ -61,6 +81,12 @@ impl Routes {
     pub(super) async fn renew(&self, node: NodeIdentity) -> Result<Issued, Status> {
         machine::check_name(&node.name).map_err(denied)?;
         let stored = records::get::<NodeRecord>(&self.running.client, &node.name).await.map_err(unavailable)?;
+        if stored.is_none()
+            && let Some(expulsion) = self.expulsion(&node.name).await?
+            && expulsion::applies_to(&expulsion, &node.secret)
+        {
+            return Err(expelled(expulsion::explain(&expulsion)));
+        }
         let owned = stored.filter(|(record, _)| record.secret_hash == token::hash(&node.secret));
         let (mut record, version) = owned.ok_or_else(|| denied(format!("this machine does not own the name {}", node.name)))?;
         admission::check_renewal(&record, self.node_exists(&node.name).await?, Timestamp::now()).map_err(denied)?;
@@ -91,6 +117,10 @@ impl Routes {
         admission::check_addresses(&node.addresses, &of_servers, &self.running.server.settings()).map_err(denied)
     }
 
+    async fn expulsion(&self, name: &str) -> Result<Option<Expulsion>, Status> {
+        Ok(records::get::<Expulsion>(&self.running.client, name).await.map_err(unavailable)?.map(|(expulsion, _)| expulsion))
+    }
+
     async fn node_exists(&self, name: &str) -> Result<bool, Status> {
         match self.running.client.get::<Value>(NODES, "", name).await {
             Err(error) if error.is_not_found() => Ok(false),
@@ -101,9 +131,14 @@ impl Routes {
     /// Signs a node's certificate and updates `record`.
     async fn issue(&self, node: &NodeIdentity, record: &mut NodeRecord) -> Result<Issued, Status> {
         let rotation = records::rotation(&self.running.client).await.map_err(unavailable)?;
-        let validity =
+        let mut validity =
             Validity::starting(Timestamp::now(), self.running.server.options.certificate_lifetime).map_err(unavailable)?;
         let user = certificates::node_user(&node.name);
+        if let Some(earliest) = revocation::earliest_not_before(&self.running.client, &user).await.map_err(unavailable)? {
+            validity.not_before = validity.not_before.max(earliest);
+            let remaining = Duration::try_from(earliest.duration_since(Timestamp::now())).unwrap_or_default();
+            tokio::time::sleep(remaining.min(CUTOFF_WAIT_MAX)).await;
+        }
         let certificate = validity.issue(&self.node_ca, &certificates::node_leaf(&user, &node.addresses), &node.public_key);
         (record.address, record.expires, record.rotation) = (node.addresses[0], Some(validity.not_after), rotation.clone());
         Ok(Issued { certificate: certificate.map_err(denied)?, rotation })

@@ -12,9 +12,8 @@ use tokio::time::Instant;
 
 use super::{PROBE_TIMEOUT, Routes, denied, is_listening, unavailable};
 use crate::{
-    admission,
+    admission, expulsion,
     protocol::{self, AddMember, Member, MemberAdded, ServerStatus},
-    records::{self, NodeRecord},
     server::Running,
 };
 
@@ -111,7 +110,7 @@ impl Routes {
         }
         if !member.name.is_empty() {
             let cleanup = async {
-                records::delete::<NodeRecord>(&self.running.client, &member.name).await?;
+                expulsion::release(&self.running.client, &member.name).await?;
                 match self.running.client.delete(NODES, "", &member.name, &DeleteOptions::default()).await {
                     Err(error) if !error.is_not_found() => Err(anyhow::Error::from(error)),
                     _ => Ok(()),

@@ -4,6 +4,7 @@ mod backups;
 mod join;
 mod members;
 mod rate_limit;
+mod revocations;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -11,7 +12,7 @@ use anyhow::Result;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
-use kontiki_api::status::Status;
+use kontiki_api::{revocation::PATH as REVOCATIONS, status::Status};
 use kontiki_apiserver::service::{Call, ExtraRoutes};
 use kontiki_pki::Authority;
 use kontiki_proto::etcdserverpb::{AlarmRequest, AlarmType};
@@ -23,6 +24,7 @@ use serde_json::Value;
 pub(super) use self::members::of_store;
 use self::rate_limit::RateLimit;
 use crate::{
+    ca_rotation::requests as ca_rotation,
     encryption, keys,
     protocol::{self, Info, ServerStatus},
     server::Running,
@@ -31,6 +33,9 @@ use crate::{
 
 /// How long another server may take to accept a connection or to report its status.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The routes that need no Kubernetes identity, even if anonymous requests are off.
+pub(super) const PUBLIC_PATHS: [&str; 3] = [protocol::INFO, protocol::JOIN, protocol::RENEW];
 
 pub(super) struct Routes {
     running: Arc<Running>,
@@ -54,6 +59,7 @@ impl Routes {
             epoch: self.running.server.state.get().epoch,
             servers: voters.map(|member| member.peer.ip()).collect(),
             rotation: self.running.rotation.lock().clone(),
+            ca_step: self.running.ca_step.lock().clone(),
         }
     }
 
@@ -78,6 +84,7 @@ impl Routes {
             full_disk: [options.store_directory(), options.directory()]
                 .iter()
                 .find_map(|directory| kontiki_node::disk::shortage(directory)),
+            enforces_revocations: true,
             leader: leadership.leader_id,
             term: Some(leadership.term),
             revision: self.running.store.revision(),
@@ -86,10 +93,17 @@ impl Routes {
         }
     }
 
+    fn is_from_expelled_node(&self, call: &Call) -> bool {
+        kontiki_apiserver::auth::user::node_name(&call.user)
+            .is_some_and(|node| self.running.api.server().storage.is_expelled(node))
+    }
+
     async fn route(&self, call: &Call) -> Result<Value, Status> {
         let path = call.info.path.as_str();
         let member = path.strip_prefix(protocol::MEMBERS).and_then(|rest| rest.strip_prefix('/'));
         match (call.info.method.as_str(), path, member) {
+            // After a restore, an expelled agent may have a certificate that is not revoked. A 401 makes it join again.
+            ("GET", protocol::INFO, _) if self.is_from_expelled_node(call) => Err(Status::unauthorized()),
             ("GET", protocol::INFO, _) => encode(self.info()),
             ("POST", protocol::JOIN, _) => encode(self.rate_limited(call, self.join(from_header(call)?)).await?),
             ("POST", protocol::RENEW, _) => encode(self.rate_limited(call, self.renew(from_header(call)?)).await?),
@@ -102,8 +116,19 @@ impl Routes {
                 let started = encryption::start(&self.running).await.map_err(unavailable)?;
                 encode(started.map_err(|refusal| Status::failure(409, "Conflict", format!("{refusal:#}")))?)
             }
+            ("GET", protocol::CA_ROTATION, _) => encode(ca_rotation::status(&self.running).await?),
+            ("POST", protocol::CA_ROTATION, _) => match call.info.parameter("confirm") {
+                "" => encode(ca_rotation::start(&self.running).await?),
+                id => encode(ca_rotation::confirm(&self.running, id).await?),
+            },
+            ("POST", protocol::CA_ROTATION_AGENT, _) => {
+                let name = ca_rotation::node_name(&call.user.name, &call.user.groups)?;
+                encode(ca_rotation::acknowledge(&self.running, name, call.info.parameter("done")).await?)
+            }
             ("GET", protocol::BACKUPS, _) => encode(self.list_backups(call.info.flag("local")).await),
             ("POST", protocol::BACKUPS, _) => encode(self.request_backup_on(call.info.every("server").next()).await?),
+            ("GET", REVOCATIONS, _) => encode(self.revocations().await?),
+            ("POST", REVOCATIONS, _) => encode(Box::pin(self.revoke(decode(&call.body)?)).await?),
             ("GET", protocol::MEMBERS, _) => encode(self.list_members(call.info.flag("consistent")).await?),
             ("POST", protocol::MEMBERS, _) => encode(self.add_member(&decode(&call.body)?).await?),
             ("DELETE", _, Some(member)) => encode(self.remove_member(member).await?),
@@ -129,7 +154,11 @@ impl Routes {
 
 impl ExtraRoutes for Routes {
     fn is_public(&self, path: &str) -> bool {
-        matches!(path, protocol::INFO | protocol::JOIN | protocol::RENEW)
+        PUBLIC_PATHS.contains(&path) || path == protocol::CA_ROTATION_AGENT
+    }
+
+    fn long_poll(&self, call: &Call) -> Option<BoxFuture<'static, ()>> {
+        self.await_revocation(call)
     }
 
     fn respond<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Value, Status>> {
@@ -156,11 +185,11 @@ fn encode(response: impl Serialize) -> Result<Value, Status> {
 }
 
 /// A denial, which the client does not retry.
-fn denied(reason: impl std::fmt::Display) -> Status {
+pub(super) fn denied(reason: impl std::fmt::Display) -> Status {
     Status::failure(403, "Forbidden", format!("{reason:#}"))
 }
 
 /// A failure that the client retries.
-fn unavailable(error: impl std::fmt::Display) -> Status {
+pub(super) fn unavailable(error: impl std::fmt::Display) -> Status {
     Status::service_unavailable(format!("{error:#}"))
 }

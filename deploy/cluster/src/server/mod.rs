@@ -118,8 +118,8 @@ pub struct Enrolled {
     pub(super) state: StateFile,
     /// Validity of the most recently signed certificates.
     pub(super) validity: Mutex<Validity>,
-    /// The earliest `notBefore` of an admin certificate that is not revoked. Locked while the admin kubeconfig is written.
-    admin_not_before: Mutex<Option<jiff::Timestamp>>,
+    /// The revocations that the server's certificates postdate. Locked while they are signed.
+    revocations: Mutex<kontiki_api::revocation::Revocations>,
     /// See [`Self::lock_keys`].
     keys_lock: Mutex<()>,
     _lock: File,

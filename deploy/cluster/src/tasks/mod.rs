@@ -7,6 +7,7 @@ mod learners;
 mod load_balancer;
 mod manifests;
 mod pod_network;
+pub(super) mod revocations;
 pub mod upkeep;
 mod vip;
 
@@ -27,6 +28,7 @@ use crate::{
 
 /// Interval at which a server polls the others to detect a cluster reset.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(5);
+const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Runs the tasks until `cancel`. Fails if the cluster was reset without this server.
 pub(super) async fn run(
@@ -44,10 +46,13 @@ pub(super) async fn run(
     tasks.spawn(upkeep::renew_certificates(Arc::clone(&running)));
     tasks.spawn(upkeep::sync_server_list(Arc::clone(&running), agent.clone()));
     tasks.spawn(encryption::run(Arc::clone(&running)));
+    tasks.spawn(revocations::run(Arc::clone(&running)));
     tasks.spawn(learners::run(Arc::clone(&running)));
     let with_api = async {
         api.bootstrapped().await;
         tasks.spawn(upkeep::publish(Arc::clone(&running), agent.is_some(), on_created));
+        tasks.spawn(prune_expulsions(Arc::clone(&running)));
+        tasks.spawn(crate::ca_rotation::server::run(Arc::clone(&running)));
         tasks.spawn(backups::run(Arc::clone(&running)));
         tasks.spawn(manifests::run(Arc::clone(&running)));
         if let Some(options) = &running.server.options.autoscaler {
@@ -78,6 +83,14 @@ async fn watch_epoch(running: &Running) -> Result<()> {
     loop {
         sleep_with_jitter(EPOCH_INTERVAL).await;
         check_epoch(&running.server).await?;
+    }
+}
+
+async fn prune_expulsions(running: Arc<Running>) {
+    loop {
+        sleep_with_jitter(PRUNE_INTERVAL).await;
+        let result = if running.is_leader() { crate::expulsion::prune(&running, jiff::Timestamp::now()).await } else { Ok(()) };
+        running.report_result("delete the records of former nodes", result);
     }
 }
 

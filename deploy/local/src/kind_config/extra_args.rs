@@ -12,7 +12,7 @@ use crate::spec::{Settings, host_path};
 
 /// kube-apiserver flags that `kontiki server` also accepts.
 const API_SERVER: &str = "\
-    audit-log-path audit-webhook-batch-max-size audit-webhook-batch-max-wait audit-webhook-initial-backoff \
+    anonymous-auth audit-log-path audit-webhook-batch-max-size audit-webhook-batch-max-wait audit-webhook-initial-backoff \
     authentication-token-webhook-cache-ttl authentication-token-webhook-version authorization-webhook-cache-authorized-ttl \
     authorization-webhook-cache-unauthorized-ttl authorization-webhook-version default-not-ready-toleration-seconds \
     default-unreachable-toleration-seconds disable-admission-plugins enable-admission-plugins enable-bootstrap-token-auth \
@@ -40,7 +40,7 @@ const TUNING: &str = "\
     node-monitor-period port profiling tls-cipher-suites v vmodule watch-cache watch-cache-sizes";
 /// `flag=value` pairs that match Kontiki's fixed behaviour, and are accepted without a note.
 const IN_FORCE: &str = "\
-    allocate-node-cidrs=true allow-privileged=true anonymous-auth=true audit-log-format=json authorization-mode=Node,RBAC \
+    allocate-node-cidrs=true allow-privileged=true audit-log-format=json authorization-mode=Node,RBAC \
     authorization-mode=RBAC,Node enable-aggregator-routing=true enable-garbage-collector=true tls-min-version=VersionTLS12";
 
 fn contains(list: &str, flag: &str) -> bool {

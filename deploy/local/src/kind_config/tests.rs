@@ -290,7 +290,7 @@ fn each_error_names_the_field_and_suggests_a_fix() {
         ("kubeadmConfigPatches: ['a: [']", "kubeadmConfigPatches[0]: invalid YAML"),
         (&cluster_patch("kind: KubeletConfiguration\nmaxPod: 1"), "maxPod"),
         (&api_server("audit-policy-file: /etc/policy.yaml"), "server-1 has no /etc/policy.yaml; provide it with extraMounts"),
-        (&api_server("anonymous-auth: 'false'"), "extraArgs.anonymous-auth false"),
+        (&api_server("allow-privileged: 'false'"), "extraArgs.allow-privileged false"),
         (&kubelet("register-with-taints: a=b"), "the effect must be"),
         (&kubelet("cloud-provider: external"), "cloud-provider: remove it"),
     ] {

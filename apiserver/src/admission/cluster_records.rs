@@ -1,0 +1,161 @@
+//! `ClusterRecords`: reserves Kontiki's [records](kontiki_api::records) for cluster administrators. A forged token record would
+//! yield all of the cluster's keys, so permissions on Secrets are not enough to write one.
+//!
+//! The additional permission is a non-resource URL. No role with wildcard resources includes it, so the garbage collector and
+//! other controllers cannot write a record on a user's behalf.
+
+use async_trait::async_trait;
+use kontiki_api::{object::meta, records, resources::SECRETS, status::Status};
+use serde_json::Value;
+
+use super::{Context, Plugin, Request};
+use crate::{
+    auth::{UserInfo, legacy},
+    authorization::Attributes,
+};
+
+const VERB: &str = "put";
+const URL: &str = "/kontiki/v1/records";
+
+pub struct ClusterRecords;
+
+#[async_trait]
+impl Plugin for ClusterRecords {
+    fn name(&self) -> &'static str {
+        "ClusterRecords"
+    }
+
+    fn is_mandatory(&self) -> bool {
+        true
+    }
+
+    fn handles(&self, request: &Request<'_>) -> bool {
+        request.namespace == records::NAMESPACE && request.is(&SECRETS)
+    }
+
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+        let reason = if records::is_reserved(object) || records::is_reserved(old) {
+            "names that start with kontiki- and types that start with kontiki.io/ are reserved for the cluster's records"
+        } else if exposes_writer_token(context, request.user, object, old).await {
+            "it holds the token of a ServiceAccount that may write the cluster's records"
+        } else {
+            return Ok(());
+        };
+        if may_write_records(context, request.user).await {
+            return Ok(());
+        }
+        Err(request.forbidden(format!("{reason}; this needs the verb {VERB} on the non-resource URL {URL}")))
+    }
+}
+
+async fn may_write_records(context: &Context, user: &UserInfo) -> bool {
+    context.access.decide(user, &Attributes::of_path(VERB, URL)).await.is_allowed()
+}
+
+/// Whether a write would issue the token of a ServiceAccount that may write records, or return it to a user who cannot read it.
+async fn exposes_writer_token(context: &Context, user: &UserInfo, object: &Value, old: &Value) -> bool {
+    let (requested, stored) = (legacy::account_of(object), legacy::account_of(old));
+    if requested != stored && is_writer(context, requested).await {
+        return true;
+    }
+    if !is_writer(context, stored).await {
+        return false;
+    }
+    let read = Attributes {
+        verb: "list".to_owned(),
+        version: "v1".to_owned(),
+        resource: SECRETS.plural.to_owned(),
+        namespace: records::NAMESPACE.to_owned(),
+        name: meta::name(old).to_owned(),
+        ..Attributes::default()
+    };
+    !context.access.decide(user, &read).await.is_allowed()
+}
+
+async fn is_writer(context: &Context, service_account: &str) -> bool {
+    !service_account.is_empty()
+        && may_write_records(context, &UserInfo::service_account(records::NAMESPACE, service_account, "")).await
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use http::Method;
+    use serde_json::json;
+
+    use super::*;
+    use crate::{service::Handle, testing};
+
+    const PATH: &str = "/api/v1/namespaces/kube-system/secrets";
+    const ADMIN: &str = "system:serviceaccount:kube-system:admin";
+
+    /// `writer` may only write Secrets, `controller` may do anything with resources, and [`ADMIN`] has `cluster-admin`'s rules.
+    async fn server() -> Handle {
+        let (handle, rbac) = (testing::server().await, "rbac.authorization.k8s.io");
+        let post = async |path: &str, object: Value| {
+            let (code, body) = testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &object).await;
+            assert_eq!(code, 201, "{body}");
+        };
+        let everything = json!({ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] });
+        let writes = ["create", "update", "patch", "delete", "deletecollection"];
+        for (name, rules) in [
+            ("writer", json!([{ "apiGroups": [""], "resources": ["secrets"], "verbs": writes }])),
+            ("controller", json!([everything])),
+            (ADMIN, json!([everything, { "nonResourceURLs": ["*"], "verbs": ["*"] }])),
+        ] {
+            post(&format!("/apis/{rbac}/v1/clusterroles"), json!({ "metadata": { "name": name }, "rules": rules })).await;
+            let binding = json!({
+                "metadata": { "name": name },
+                "roleRef": { "apiGroup": rbac, "kind": "ClusterRole", "name": name },
+                "subjects": [{ "apiGroup": rbac, "kind": "User", "name": name }],
+            });
+            post(&format!("/apis/{rbac}/v1/clusterrolebindings"), binding).await;
+        }
+        post("/api/v1/namespaces/kube-system/serviceaccounts", json!({ "metadata": { "name": "admin" } })).await;
+        handle
+    }
+
+    async fn code(handle: &Handle, user: &str, method: Method, path: &str, body: &Value) -> u16 {
+        testing::call(handle, &UserInfo::authenticated(user, [""; 0]), method, path, body).await.0.as_u16()
+    }
+
+    #[tokio::test]
+    async fn only_cluster_administrators_write_records() {
+        let (handle, path) = (server().await, format!("{PATH}/kontiki-token-1"));
+        let record = records::encode("token", "1", &json!({})).unwrap();
+        assert_eq!(code(&handle, ADMIN, Method::POST, PATH, &record).await, 201);
+        let owner = json!({ "apiVersion": "v1", "kind": "Secret", "name": "gone", "uid": "1" });
+        for (method, path, body) in [
+            (Method::POST, PATH, json!({ "metadata": { "name": "kontiki-token-2" } })),
+            (Method::POST, PATH, json!({ "metadata": { "generateName": "kontiki-token-abc" } })),
+            (Method::POST, PATH, json!({ "metadata": { "name": "other" }, "type": "kontiki.io/revocation" })),
+            (Method::PUT, path.as_str(), records::encode("token", "1", &json!({ "role": "server" })).unwrap()),
+            (Method::PATCH, path.as_str(), json!({ "metadata": { "ownerReferences": [owner] } })),
+            (Method::DELETE, path.as_str(), Value::Null),
+            (Method::DELETE, PATH, Value::Null),
+        ] {
+            for user in ["writer", "controller"] {
+                assert_eq!(code(&handle, user, method.clone(), path, &body).await, 403, "{user} {method} {path} {body}");
+            }
+        }
+        assert_eq!(code(&handle, ADMIN, Method::DELETE, &path, &Value::Null).await, 200);
+        assert_eq!(code(&handle, "writer", Method::POST, PATH, &json!({ "metadata": { "name": "other" } })).await, 201);
+        let elsewhere = json!({ "metadata": { "name": "kontiki-token-1" } });
+        assert_eq!(code(&handle, "writer", Method::POST, "/api/v1/namespaces/default/secrets", &elsewhere).await, 201);
+    }
+
+    #[tokio::test]
+    async fn writing_secrets_does_not_yield_the_token_of_a_record_writer() {
+        let handle = server().await;
+        let token = |name: &str| {
+            let annotations = json!({ "kubernetes.io/service-account.name": name });
+            json!({ "metadata": { "name": name, "annotations": annotations }, "type": legacy::SECRET_TYPE })
+        };
+        assert_eq!(code(&handle, "writer", Method::POST, PATH, &token("other")).await, 201);
+        assert_eq!(code(&handle, "writer", Method::POST, PATH, &token("admin")).await, 403);
+        assert_eq!(code(&handle, ADMIN, Method::POST, PATH, &token("admin")).await, 201);
+        let (path, label) = (format!("{PATH}/admin"), json!({ "metadata": { "labels": { "a": "b" } } }));
+        assert_eq!(code(&handle, "writer", Method::PATCH, &path, &label).await, 403);
+        assert_eq!(code(&handle, "controller", Method::PATCH, &path, &label).await, 200);
+    }
+}

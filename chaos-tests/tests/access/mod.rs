@@ -1,0 +1,21 @@
+//! Revocation of users, nodes and CAs, and the limits of what each identity may do.
+
+mod ca_rotation;
+mod controllers;
+mod hardening;
+mod nodes;
+mod users;
+
+use kontiki_chaos_tests::suites::{Case, Test};
+
+const TESTS: &[(&str, Test)] = &[
+    ("rotated_cas_lock_out_a_removed_server", ca_rotation::rotation),
+    ("a_hardened_cluster_restricts_pods_and_hides_its_files", hardening::hardened_cluster),
+    ("controllers_write_under_identities_that_users_cannot_assume", controllers::identities),
+    ("a_deleted_node_is_out_until_it_has_a_new_token", nodes::expulsion),
+    ("a_revoked_kubeconfig_is_refused_everywhere_and_a_new_one_works", users::revocation),
+];
+
+pub fn cases() -> Vec<Case> {
+    TESTS.iter().map(|&(name, test)| Case::new(name, test)).collect()
+}

@@ -1,0 +1,47 @@
+//! Joining, expulsion, readmission and renewal, in a cluster that accepts no anonymous requests.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use kontiki_chaos_tests::{host::Host, machine::Machine};
+use nix::sys::signal::Signal;
+use serde_json::json;
+
+use crate::{
+    machines::{init, wait_healthy},
+    safety::{connect, contains, database, has_data, import, start_database},
+    wait,
+};
+
+pub fn expulsion(host: &Host) -> Result<()> {
+    let (mut server, mut agent) = (Machine::new(host, "server", 1)?, Machine::new(host, "agent", 2)?);
+    import(host, &agent)?;
+    agent.start(&init(&mut server, "--disable-agent --anonymous-auth=false")?.1)?;
+    wait_healthy(&server, 1, 1)?;
+    connect(host, &server)?;
+    start_database(host, &database(&json!({})))?;
+
+    let status = |flags: &str| {
+        server.shell(&format!("curl -sk --noproxy '*' -m 10 -o /dev/null -w '%{{http_code}}' {flags} {}/version", server.url()))
+    };
+    fs::copy(agent.data("agent/pki/kubelet.pem"), server.data("copy.pem"))?;
+    let with_copy = "--cert /var/lib/kontiki/copy.pem";
+    contains(&status("")?, "401")?;
+    contains(&status(with_copy)?, "200")?;
+
+    // The agent keeps running, and still has a valid token.
+    server.kontiki("delete node agent")?;
+    wait("the certificate is refused", || contains(&status(with_copy)?, "401"))?;
+    wait("the old token is refused", || contains(&agent.log(), "the token is older than the deletion"))?;
+    contains(&agent.log(), "restart the agent with a new token")?;
+    ensure!(server.kubectl()?.run(&["get", "nodes", "-o", "name"])?.is_empty(), "the agent has registered again");
+
+    agent.stop(Signal::SIGTERM)?;
+    agent.start(&format!("agent --join {} --token {}", server.url(), server.kontiki("token create")?.trim()))?;
+    wait_healthy(&server, 1, 1)?;
+    has_data(host, "db-0")?;
+    contains(&status(with_copy)?, "401")?;
+    let report = server.kontiki("cert rotate")?;
+    ensure!(report.matches("renewed until").count() == 2, "{report}");
+    Ok(())
+}
