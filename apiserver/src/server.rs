@@ -1,6 +1,7 @@
 //! The listener. Each connection gets a task in which [`connection`] terminates TLS, authenticates, and serves REST and gRPC.
 
 mod connection;
+mod identity;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -11,7 +12,7 @@ use kontiki_store::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::connection::{Acceptor, Server};
+use self::{connection::Server, identity::TlsSource};
 use crate::{
     auth::certificate::ReloadingTls,
     component::Component,
@@ -71,10 +72,12 @@ async fn accept(
         None => None,
     };
     let connections = TaskTracker::new();
+    let tls = TlsSource::new(tls);
+    tokio::spawn(shutdown.clone().run_until_cancelled_owned(poll_ca_files(tls.clone())));
     let grpc = Grpc::new(handle.clone());
     for component in components {
         let server = Server { handle: handle.clone(), grpc: grpc.clone(), component: Some(component) };
-        connections.spawn(accept_for_component(Arc::clone(&tls), server, shutdown.clone()));
+        connections.spawn(accept_for_component(tls.clone(), server, shutdown.clone()));
     }
     let server = Server { handle, grpc, component: None };
     loop {
@@ -83,19 +86,19 @@ async fn accept(
             accepted = listener.accept() => accepted.and_then(|(stream, _)| with_room(stream)).map(Accepted::Port),
             handed = next_handed(handover.as_ref()) => handed,
         };
-        let (acceptor, server, shutdown) = (acceptor(&tls), server.clone(), shutdown.clone());
+        let (tls, server, shutdown) = (tls.subscribe(), server.clone(), shutdown.clone());
         match accepted {
             Ok(Accepted::Port(stream)) => {
                 tcp::prepare(&stream);
                 let address = stream.peer_addr().ok().map(caller);
-                connections.spawn(connection::serve(stream, address, acceptor, server, shutdown));
+                connections.spawn(connection::serve(stream, address, tls, server, shutdown));
             }
             Ok(Accepted::File(from)) => {
                 connections.spawn(async move {
                     if let Ok(Ok(handed)) = tokio::time::timeout(HANDOVER_DEADLINE, PassedConnection::receive(from)).await {
                         tcp::prepare(handed.client());
                         let address = handed.client().peer_addr().ok().map(caller);
-                        connection::serve(handed, address, acceptor, server, shutdown).await;
+                        connection::serve(handed, address, tls, server, shutdown).await;
                     }
                 });
             }
@@ -114,7 +117,7 @@ async fn accept(
 
 /// Serves a component's health and metrics port. If the port is in use, for example by an external scheduler, logs a warning and
 /// returns.
-async fn accept_for_component(tls: Arc<ReloadingTls>, server: Server, shutdown: CancellationToken) {
+async fn accept_for_component(tls: TlsSource, server: Server, shutdown: CancellationToken) {
     let Some(address) = server.component.as_ref().map(|component| component.address) else { return };
     let listener = match kontiki_store::socket::listen(address) {
         Ok(listener) => listener,
@@ -125,8 +128,8 @@ async fn accept_for_component(tls: Arc<ReloadingTls>, server: Server, shutdown: 
         match accepted {
             Ok((stream, address)) => {
                 tcp::prepare(&stream);
-                let (acceptor, server, shutdown) = (acceptor(&tls), server.clone(), shutdown.clone());
-                connections.spawn(connection::serve(stream, Some(caller(address)), acceptor, server, shutdown));
+                let (tls, server, shutdown) = (tls.subscribe(), server.clone(), shutdown.clone());
+                connections.spawn(connection::serve(stream, Some(caller(address)), tls, server, shutdown));
             }
             Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
         }
@@ -136,10 +139,12 @@ async fn accept_for_component(tls: Arc<ReloadingTls>, server: Server, shutdown: 
     connections.wait().await;
 }
 
-/// Returns an acceptor with the current TLS configuration.
-fn acceptor(tls: &ReloadingTls) -> Acceptor {
-    let tls = tls.now();
-    Acceptor { tls: tls.config, clients: tls.clients }
+/// Reloads the CA files between connections, so that removing a CA also disconnects the clients of an idle server.
+async fn poll_ca_files(tls: TlsSource) {
+    loop {
+        tokio::time::sleep(kontiki_host::reload::POLL).await;
+        tls.refresh();
+    }
 }
 
 async fn listen_on_unix_socket(path: PathBuf) -> Result<Listener, ServeError> {

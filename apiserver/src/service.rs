@@ -18,9 +18,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use jiff::Timestamp;
+use kontiki_api::revocation::Revocations;
 use kontiki_store::kv::Kv;
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use self::extra_routes::ExtraRoutes;
@@ -90,6 +92,8 @@ pub struct ApiServer {
     /// The admission chain, which every write must pass.
     pub admission: Chain,
     pub authenticator: Authenticator,
+    /// The revoked client certificates. The program that embeds the API server keeps the list up to date.
+    pub revocations: watch::Sender<Revocations>,
     /// The registry served at `/metrics`.
     pub metrics: Mutex<Registry>,
     pub started: Timestamp,
@@ -172,6 +176,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
             storage,
             access,
             authenticator,
+            revocations: watch::Sender::default(),
             metrics: Mutex::new(metrics),
             started: Timestamp::now(),
             shutdown,

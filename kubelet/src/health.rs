@@ -53,6 +53,8 @@ pub struct Health {
 pub struct NodeHealth {
     /// Whether the kubelet has received its pods from a server.
     pub has_pods: watch::Sender<bool>,
+    /// Why the list of revoked certificates cannot be saved.
+    pub revocations_error: watch::Sender<Option<String>>,
     now: watch::Sender<Health>,
     /// The state last reported to the API server.
     reported: watch::Sender<Health>,
@@ -62,6 +64,7 @@ impl Default for NodeHealth {
     fn default() -> Self {
         Self {
             has_pods: watch::Sender::default(),
+            revocations_error: watch::Sender::default(),
             now: watch::Sender::new(Health::default()),
             reported: watch::Sender::new(Health::default()),
         }

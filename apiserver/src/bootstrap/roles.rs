@@ -18,6 +18,8 @@ role kontiki:controller-manager
 role kontiki:network-policies
   networking.k8s.io | networkpolicies | list watch
   core | namespaces pods/policy-peers | list watch
+role kontiki:revocation-reader
+  path | /kontiki/v1/revocations | get
 role kontiki:metrics-reader part-of:admin part-of:edit part-of:view
   metrics.k8s.io | nodes pods | get list watch
 role kube-system/kontiki:cluster-dns
@@ -25,6 +27,7 @@ role kube-system/kontiki:cluster-dns
 role kube-system/kontiki:pod-network
   core | configmaps | get list watch | kontiki-pod-network
 bind kontiki:controller-manager kontiki:controller-manager user=system:kube-controller-manager
+bind kontiki:revocation-reader kontiki:revocation-reader group=system:nodes
 bind kontiki:node-proxier system:node-proxier group=system:nodes
 bind kontiki:network-policies kontiki:network-policies group=system:nodes
 bind kube-system/kontiki:cluster-dns Role:kontiki:cluster-dns group=system:nodes
@@ -202,7 +205,7 @@ mod tests {
 
     #[test]
     fn default_roles_match_kubernetes() {
-        assert_eq!(all().iter().filter(|(key, _)| *key == CLUSTER_ROLES).count(), 69 + 3);
+        assert_eq!(all().iter().filter(|(key, _)| *key == CLUSTER_ROLES).count(), 69 + 4);
         let view = find(&CLUSTER_ROLES, "view");
         assert_eq!(view["metadata"]["labels"]["rbac.authorization.k8s.io/aggregate-to-edit"], "true");
         let selector = json!([{"matchLabels": {"rbac.authorization.k8s.io/aggregate-to-view": "true"}}]);

@@ -2,7 +2,16 @@
 //!
 //! Each request is authenticated here and passed to its handler. Request bodies are left unread for the handler.
 
-use std::{convert::Infallible, future::poll_fn, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    future::poll_fn,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use http::{Method, Request, Response};
 use hyper::{body::Incoming, service::service_fn};
@@ -11,16 +20,21 @@ use hyper_util::{
     server::conn::auto,
 };
 use jiff::Timestamp;
+use kontiki_host::interruptible::Interruptible;
 use kontiki_store::coalescing::CoalescingIo;
 use rustls_pki_types::UnixTime;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::watch,
+};
 use tokio_util::sync::CancellationToken;
 
+use super::identity::ClientIdentity;
 use crate::{
     audit::{self, EarlyAnnotations},
     auth::{
         Authenticated, Peer, UserInfo,
-        certificate::{self, Clients},
+        certificate::{self, Tls},
     },
     component::Component,
     cors,
@@ -48,13 +62,10 @@ const HEADER_BYTES_MAX: u32 = 1 << 20;
 const STREAMS_MAX: u32 = 1000;
 /// HTTP/2 connection window, as in kube-apiserver. The unread bodies of queued requests must not block executing requests.
 const WAITING_BYTES_MAX: u32 = 25 << 20;
-
-/// Terminates TLS and identifies the peer by its client certificate.
-#[derive(Clone)]
-pub(super) struct Acceptor {
-    pub tls: Arc<rustls::ServerConfig>,
-    pub clients: Clients,
-}
+/// How long a connection outlives its client's identity, so that running requests, such as the revocation itself, can finish.
+const WITHDRAWAL_GRACE: Duration = Duration::from_secs(1);
+/// Replaces the identity of a client whose certificate was revoked, or whose CA was removed, after the handshake.
+static UNTRUSTED: Peer = Peer { user: None, is_front_proxy: false, is_untrusted: true, ends: None };
 
 /// The handlers that serve a connection.
 #[derive(Clone)]
@@ -69,23 +80,35 @@ pub(super) struct Server {
 pub(super) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     address: Option<SocketAddr>,
-    acceptor: Acceptor,
+    tls: watch::Receiver<Tls>,
     server: Server,
     shutdown: CancellationToken,
 ) {
-    let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_DEADLINE, certificate::accept(acceptor.tls, stream)).await else {
+    let config = Arc::clone(&tls.borrow().config);
+    let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_DEADLINE, certificate::accept(config, stream)).await else {
         return;
     };
-    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let client = acceptor.clients.peer(chain, UnixTime::now());
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+    let mut identity = ClientIdentity::new(chain, UnixTime::now(), tls, server.handle.server().revocations.subscribe());
+    let client = identity.verify();
     let (calls, leaving) = (RequestExecutor::default(), shutdown.child_token());
-    serve_http(stream, Session { server, client, address, calls, leaving }, IDLE_TIMEOUT).await;
+    let session = Session { server, client, address, calls, leaving, is_withdrawn: Arc::default() };
+    let (client, leaving, is_withdrawn) = (session.client.clone(), session.leaving.clone(), Arc::clone(&session.is_withdrawn));
+    let stream = Interruptible::new(stream, async move {
+        identity.changed(client).await;
+        is_withdrawn.store(true, Ordering::Relaxed);
+        leaving.cancel();
+        tokio::time::sleep(WITHDRAWAL_GRACE).await;
+    });
+    serve_http(stream, session, IDLE_TIMEOUT).await;
 }
 
 /// State shared by all requests on a connection.
 struct Session {
     server: Server,
     client: Peer,
+    /// Set once the certificate does not identify `client` any more.
+    is_withdrawn: Arc<AtomicBool>,
     address: Option<SocketAddr>,
     calls: RequestExecutor,
     /// Triggers graceful shutdown of this connection. A child of the server's shutdown token.
@@ -159,11 +182,12 @@ impl Session {
     async fn authenticated(&self, mut request: Request<Incoming>) -> Response<Body> {
         let server = self.server.handle.server();
         let now = Timestamp::now();
+        let client = if self.is_withdrawn.load(Ordering::Relaxed) { &UNTRUSTED } else { &self.client };
         if self.client.has_ended(now) {
             // Force a reconnect, so that the client can present a renewed certificate.
             self.leaving.cancel();
         }
-        let found = server.authenticator.authenticate(&self.client, request.uri().path(), request.headers(), now).await;
+        let found = server.authenticator.authenticate(client, request.uri().path(), request.headers(), now).await;
         let Authenticated { user, warning, notes } = match found {
             Ok(found) => found,
             Err(status) => {
@@ -172,7 +196,7 @@ impl Session {
                 return if grpc::is_grpc(&request) { grpc::error_response(&status) } else { response::status(&status) };
             }
         };
-        grpc::keep_credentials(&mut request, &self.client);
+        grpc::keep_credentials(&mut request, client);
         server.authenticator.clear_headers(request.headers_mut());
         let mut answer = self.answer_user(user, notes, request).await;
         if let Some(warning) = warning {

@@ -3,7 +3,8 @@
 //! These routes go through authentication, flow control and auditing like any request. Unless public, they are authorized as
 //! non-resource URLs.
 
-use futures::future::BoxFuture;
+use bytes::Bytes;
+use futures::{FutureExt, future::BoxFuture};
 use http::{Response, StatusCode};
 use kontiki_api::status::Status;
 use serde_json::Value;
@@ -19,6 +20,12 @@ pub trait ExtraRoutes: Send + Sync {
     /// Whether the handler checks a request's credentials itself. The body of such a request is not read.
     fn is_public(&self, path: &str) -> bool;
 
+    /// Makes a request a long poll, whose body is `null` and is sent when the future completes. The headers are sent at once, so
+    /// the request holds no flow control seat and its client does not fail over.
+    fn long_poll(&self, _call: &Call) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
     /// Returns the JSON body of a successful response.
     fn respond<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Value, Status>>;
 }
@@ -28,6 +35,10 @@ impl ApiServer {
         if !routes.is_public(&call.info.path) {
             self.authorize_call(call).await?;
             self.receive(call).await?;
+        }
+        if let Some(wait) = routes.long_poll(call) {
+            let body = response::stream(wait.map(|()| Bytes::from_static(b"null")).into_stream());
+            return Ok(response::with_body(StatusCode::OK, http::HeaderValue::from_static("application/json"), body));
         }
         Ok(response::json(StatusCode::OK, &routes.respond(call).await?))
     }

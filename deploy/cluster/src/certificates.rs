@@ -42,7 +42,9 @@ impl Validity {
 
     /// Whether two thirds of the lifetime have passed, or the clock was set back to before it.
     pub fn needs_renewal(self, now: Timestamp) -> bool {
-        let lifetime = self.not_after.duration_since(self.not_before) - CLOCK_SKEW_MAX;
+        let period = self.not_after.duration_since(self.not_before);
+        // A certificate that is issued soon after a revocation is backdated less.
+        let lifetime = if period > CLOCK_SKEW_MAX { period - CLOCK_SKEW_MAX } else { period };
         now < self.not_before || self.not_after.duration_since(now) <= lifetime / 3
     }
 

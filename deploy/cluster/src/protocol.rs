@@ -26,6 +26,11 @@ pub const MEMBERS: &str = "/kontiki/v1/members";
 /// `GET`: returns the latest [`KeyRotation`]. `POST`: starts a rotation unless one is in progress, and returns the current
 /// rotation.
 pub const KEY_ROTATION: &str = "/kontiki/v1/key-rotation";
+/// `GET`: returns the latest [`crate::ca_rotation::CaRotation`]. `POST`: first starts one unless one is in progress or, with
+/// `?confirm=ID`, confirms that one.
+pub const CA_ROTATION: &str = "/kontiki/v1/ca-rotation";
+/// `POST`, for any authenticated node: acknowledges the step in `?done=`, and returns the agent's next step or `null`.
+pub const CA_ROTATION_AGENT: &str = "/kontiki/v1/ca-rotation/agent";
 /// `GET`: returns a [`backup::Listing`] for each server, or only for the responding server with `?local=true`. `POST`: requests a
 /// backup on the responding server, or on `?server=NAME`, and returns a [`backup::Ticket`].
 pub const BACKUPS: &str = "/kontiki/v1/backups";
@@ -77,6 +82,9 @@ pub struct Info {
     pub servers: Vec<IpAddr>,
     /// ID of the latest certificate rotation request; absent until the server has read it.
     pub rotation: Option<String>,
+    /// Identifies the stage of a rotation of the CAs, while one is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_step: Option<String>,
 }
 
 /// A node's claim to a name.
@@ -209,6 +217,9 @@ pub struct ServerStatus {
     pub backups: Option<backup::Status>,
     /// A warning, if the server's disk is nearly full.
     pub full_disk: Option<String>,
+    /// False for a version that accepts revoked certificates.
+    #[serde(default)]
+    pub enforces_revocations: bool,
     /// Failures of the server's background tasks, such as a manifest that cannot be applied.
     pub problems: Vec<String>,
 }

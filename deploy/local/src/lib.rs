@@ -23,6 +23,7 @@ pub mod cgroup;
 pub mod chaos;
 pub mod containerd;
 mod crash_loop;
+mod credentials;
 pub mod down;
 pub mod egress;
 pub mod faults;

@@ -1,4 +1,4 @@
-//! Observes a local cluster from its link namespace, with the administrator's certificate. Every function blocks.
+//! Observes a local cluster from its link namespace, with the supervisor's certificate. Every function blocks.
 
 use anyhow::Result;
 use jiff::Timestamp;

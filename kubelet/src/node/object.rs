@@ -176,6 +176,7 @@ pub fn describe(options: &Options) -> Value {
         "metadata": { "name": options.node_name, "labels": labels, "annotations": { ATTACHED_BY_CONTROLLER: "true" } },
         "spec": {},
     });
+    node["metadata"]["annotations"][kontiki_api::revocation::NODE_ANNOTATION] = json!("true");
     for (key, value) in &options.annotations {
         node["metadata"]["annotations"][key] = json!(value);
     }

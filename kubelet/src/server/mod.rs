@@ -11,10 +11,14 @@ mod health;
 mod local_volumes;
 mod log_query;
 mod logs;
+mod revocations;
 mod stats;
 mod streams;
 mod system_logs;
 mod tls;
+
+#[doc(hidden)]
+pub use self::streams::spdy::fuzz;
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,6 +30,7 @@ use kontiki_api::{
     version::GIT_VERSION,
     zpages::{self, Component},
 };
+use kontiki_host::{interruptible::Interruptible, reload};
 use kontiki_metrics::process;
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
@@ -33,7 +38,6 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore},
 };
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::streams::spdy;
@@ -60,7 +64,6 @@ type Body = UnsyncBoxBody<Bytes, std::io::Error>;
 /// The kubelet's HTTPS server, bound to its port.
 pub struct Server {
     listener: std::net::TcpListener,
-    acceptor: TlsAcceptor,
     shared: Arc<Shared>,
 }
 
@@ -69,6 +72,7 @@ struct Shared {
     pods: Pods,
     options: Options,
     auth: auth::Authorizer,
+    trust: tls::Trust,
     /// Enforces `UNTRUSTED_CONNECTIONS_MAX`.
     untrusted_connections: Semaphore,
     /// CPU usage rates for the Summary API.
@@ -104,7 +108,9 @@ fn json(value: &serde_json::Value) -> Response<Body> {
 impl Server {
     /// Binds the listening socket.
     pub fn bind(options: &Options, pods: Pods) -> Result<Self, Error> {
-        let acceptor = tls::acceptor(options)?;
+        let unreadable = |source| Error::Revocations { path: options.revocations.clone(), source };
+        let revoked = revocations::read(&options.revocations).map_err(unreadable)?;
+        let trust = tls::Trust::new(options.client_ca.clone(), Arc::clone(&options.certificate), revoked)?;
         let listen = |source| Error::Listen { address: options.listen, source };
         let listener = std::net::TcpListener::bind(options.listen).map_err(listen)?;
         listener.set_nonblocking(true).map_err(listen)?;
@@ -118,9 +124,19 @@ impl Server {
         crate::metrics::register_probes(&mut probes);
         let started = jiff::Timestamp::now();
         let (options, strangers) = (options.clone(), Semaphore::new(UNTRUSTED_CONNECTIONS_MAX));
-        let shared =
-            Arc::new(Shared { runtime, pods, options, auth, untrusted_connections: strangers, rates, counted, probes, started });
-        Ok(Self { listener, acceptor, shared })
+        let shared = Arc::new(Shared {
+            runtime,
+            pods,
+            options,
+            auth,
+            trust,
+            untrusted_connections: strangers,
+            rates,
+            counted,
+            probes,
+            started,
+        });
+        Ok(Self { listener, shared })
     }
 
     /// Serves requests until `cancel` is triggered.
@@ -129,6 +145,7 @@ impl Server {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "cannot serve the kubelet's API"),
         };
+        tokio::spawn(cancel.clone().run_until_cancelled_owned(follow_trust(Arc::clone(&self.shared))));
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         loop {
             let accepted = tokio::select! {
@@ -140,9 +157,9 @@ impl Server {
                 continue;
             };
             let Ok(handshake) = Arc::clone(&handshakes).acquire_owned().await else { return };
-            let (acceptor, shared) = (self.acceptor.clone(), Arc::clone(&self.shared));
+            let shared = Arc::clone(&self.shared);
             tokio::spawn(async move {
-                if let Err(error) = connect(acceptor, shared, stream, handshake).await {
+                if let Err(error) = connect(shared, stream, handshake).await {
                     tracing::debug!(%peer, error, "a connection ended");
                 }
             });
@@ -150,17 +167,25 @@ impl Server {
     }
 }
 
-async fn connect(
-    acceptor: TlsAcceptor,
-    shared: Arc<Shared>,
-    stream: TcpStream,
-    handshake: OwnedSemaphorePermit,
-) -> Result<(), String> {
+/// Keeps the client CAs and the revocations up to date. Never returns.
+async fn follow_trust(shared: Arc<Shared>) {
+    let Shared { options, trust, .. } = &*shared;
+    let save_error = &options.health.revocations_error;
+    let mut following = Box::pin(revocations::follow(&options.client, &options.revocations, &trust.revocations, save_error));
+    while tokio::time::timeout(reload::POLL, &mut following).await.is_err() {
+        trust.refresh();
+    }
+}
+
+async fn connect(shared: Arc<Shared>, stream: TcpStream, handshake: OwnedSemaphorePermit) -> Result<(), String> {
     connection::prepare(&stream).map_err(|error| error.to_string())?;
-    let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
+    let current = shared.trust.refresh();
+    let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, current.acceptor.accept(stream)).await;
     drop(handshake);
     let stream = shaken.map_err(|_| "TLS handshake timed out")?.map_err(|error| error.to_string())?;
-    let subject = tls::subject(stream.get_ref().1);
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+    let (subject, withdrawn) = shared.trust.identify(chain, current);
+    let stream = Interruptible::new(stream, withdrawn);
     let has_room = subject.as_ref().is_some_and(auth::Subject::is_exempt_from_connection_limit);
     let _room = if has_room {
         None

@@ -1,18 +1,27 @@
 //! TLS for the kubelet's API, and the subject of a client certificate.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use kontiki_api::revocation::Revocations;
+use kontiki_host::reload::Reloading;
 use rustls::{
-    RootCertStore, ServerConfig, ServerConnection,
-    pki_types::{CertificateDer, pem::PemObject},
-    server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier},
+    RootCertStore, ServerConfig,
+    pki_types::{CertificateDer, UnixTime, pem::PemObject},
+    server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::CertifiedKey,
 };
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::auth::Subject;
-use crate::{Error, Options, options::Certificate};
+use crate::{Error, options::Certificate};
 
 /// Resolves the node's current certificate on each handshake.
 struct CertificateResolver(Certificate);
@@ -29,33 +38,129 @@ impl ResolvesServerCert for CertificateResolver {
     }
 }
 
-/// Builds the TLS acceptor. Client certificates are optional, since clients may use a token.
-pub fn acceptor(options: &Options) -> Result<TlsAcceptor, Error> {
-    let wrong = |error: &dyn std::fmt::Display| Error::Tls(error.to_string());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(options.client_ca_pem.as_bytes()) {
-        roots.add(certificate.map_err(|error| wrong(&error))?).map_err(|error| wrong(&error))?;
-    }
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
-        .allow_unauthenticated()
-        .build()
-        .map_err(|error| wrong(&error))?;
-    let mut config = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-        .map_err(|error| wrong(&error))?
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::new(CertificateResolver(Arc::clone(&options.certificate))));
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(config)))
+/// The TLS configuration for one version of the client CA file.
+pub struct Tls {
+    pub acceptor: TlsAcceptor,
+    verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// The subject of the client's certificate, if any. The handshake has verified it against the client CA.
-pub fn subject(connection: &ServerConnection) -> Option<Subject> {
-    let leaf = connection.peer_certificates()?.first()?;
+impl Tls {
+    /// Client certificates are optional, since clients may use a token.
+    fn load(client_ca: &Path, certificate: Certificate) -> Result<Self, Error> {
+        let wrong = |error: &dyn std::fmt::Display| Error::Tls(format!("{}: {error}", client_ca.display()));
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let mut roots = RootCertStore::empty();
+        let pem = std::fs::read(client_ca).map_err(|error| wrong(&error))?;
+        for ca in CertificateDer::pem_slice_iter(&pem) {
+            roots.add(ca.map_err(|error| wrong(&error))?).map_err(|error| wrong(&error))?;
+        }
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
+            .allow_unauthenticated()
+            .build()
+            .map_err(|error| wrong(&error))?;
+        let mut config = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
+            .map_err(|error| wrong(&error))?
+            .with_client_cert_verifier(Arc::clone(&verifier))
+            .with_cert_resolver(Arc::new(CertificateResolver(certificate)));
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Ok(Self { acceptor: TlsAcceptor::from(Arc::new(config)), verifier })
+    }
+}
+
+/// The client CAs and the revocations. Open connections follow changes of both.
+pub struct Trust {
+    file: Reloading<Tls>,
+    current: watch::Sender<Arc<Tls>>,
+    pub revocations: watch::Sender<Revocations>,
+}
+
+impl Trust {
+    pub fn new(client_ca: PathBuf, certificate: Certificate, revocations: Revocations) -> Result<Self, Error> {
+        let file = Reloading::new(vec![client_ca.clone()], move || Tls::load(&client_ca, Arc::clone(&certificate)))?;
+        Ok(Self { current: watch::Sender::new(file.now()), file, revocations: watch::Sender::new(revocations) })
+    }
+
+    /// Reloads the client CA file if it has changed, and returns the configuration for a new connection.
+    pub fn refresh(&self) -> Arc<Tls> {
+        self.current.send_if_modified(|current| {
+            let previous = std::mem::replace(current, self.file.now());
+            !Arc::ptr_eq(&previous, current)
+        });
+        Arc::clone(&self.current.borrow())
+    }
+
+    /// Takes a chain that a handshake with `verified_by` has accepted. Returns its subject, unless it is revoked, and a future that
+    /// completes when that subject is revoked or its CA is removed.
+    pub fn identify(
+        &self,
+        chain: Vec<CertificateDer<'static>>,
+        verified_by: Arc<Tls>,
+    ) -> (Option<Subject>, BoxFuture<'static, ()>) {
+        let (mut tls, mut revocations) = (self.current.subscribe(), self.revocations.subscribe());
+        let presented = chain.first().and_then(subject);
+        let valid = presented.filter(|(subject, not_before)| !revocations.borrow().is_revoked(&subject.name, *not_before));
+        let Some((subject, not_before)) = valid else { return (None, Box::pin(std::future::pending())) };
+        let (name, connected) = (subject.name.clone(), UnixTime::now());
+        let withdrawn = async move {
+            let is_untrusted = |tls: &Arc<Tls>| {
+                !Arc::ptr_eq(tls, &verified_by) && tls.verifier.verify_client_cert(&chain[0], &chain[1..], connected).is_err()
+            };
+            tokio::select! {
+                _ = tls.wait_for(is_untrusted) => {}
+                _ = revocations.wait_for(|list| list.is_revoked(&name, not_before)) => {}
+            }
+        };
+        (Some(subject), Box::pin(withdrawn))
+    }
+}
+
+/// A certificate's subject and `notBefore`.
+fn subject(leaf: &CertificateDer<'_>) -> Option<(Subject, Timestamp)> {
     let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
     let subject = certificate.subject();
     let name = subject.iter_common_name().next()?.as_str().ok().filter(|name| !name.is_empty())?.to_owned();
     let groups = subject.iter_organization().filter_map(|group| group.as_str().ok()).map(str::to_owned).collect();
-    Some(Subject { name, groups })
+    Some((Subject { name, groups }, Timestamp::from_second(certificate.validity().not_before.timestamp()).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use kontiki_api::revocation::Revocation;
+    use kontiki_host::files::{PUBLIC, write_atomically};
+    use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+
+    use super::*;
+
+    fn new_ca() -> (String, Issuer<'static, KeyPair>) {
+        let (key, mut parameters) = (KeyPair::generate().unwrap(), CertificateParams::default());
+        parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        (parameters.self_signed(&key).unwrap().pem(), Issuer::new(parameters, key))
+    }
+
+    #[tokio::test]
+    async fn connection_ends_with_its_revocation_or_its_ca() {
+        let (directory, (old, issuer), (new, _)) = (tempfile::tempdir().unwrap(), new_ca(), new_ca());
+        let path = directory.path().join("ca.crt");
+        let write = |pem: &str| write_atomically(&path, pem.as_bytes(), PUBLIC).unwrap();
+        write(&old);
+        let unused: Certificate = Arc::new(|| -> Arc<CertifiedKey> { unreachable!("the test performs no handshake") });
+        let trust = Trust::new(path.clone(), unused, Revocations::default()).unwrap();
+        let connect = |user: &str| {
+            let mut parameters = CertificateParams::default();
+            parameters.distinguished_name.push(DnType::CommonName, user);
+            let leaf = parameters.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
+            trust.identify(vec![leaf.der().clone()], trust.refresh())
+        };
+        let ((_, carol), (_, mut dave)) = (connect("carol"), connect("dave"));
+        trust.revocations.send_modify(|list| list.insert(Revocation::new("carol", None, Timestamp::now())));
+        assert!(carol.now_or_never().is_some());
+        assert!(connect("carol").0.is_none() && connect("dave").0.is_some());
+        for (pem, ends) in [(format!("{old}{new}"), false), (new, true)] {
+            write(&pem);
+            trust.refresh();
+            assert_eq!(dave.as_mut().now_or_never().is_some(), ends);
+        }
+    }
 }

@@ -28,7 +28,11 @@ fn connect_with(handle: &Handle, client: Peer, timeout: Duration) -> DuplexStrea
     let server = Server { grpc: Grpc::new(handle.clone()), handle: handle.clone(), component: None };
     let (near, far) = tokio::io::duplex(1 << 16);
     let (calls, leaving) = (RequestExecutor::default(), CancellationToken::new());
-    tokio::spawn(serve_http(near, Session { server, client, address: None, calls, leaving }, timeout));
+    tokio::spawn(serve_http(
+        near,
+        Session { server, client, address: None, calls, leaving, is_withdrawn: Arc::default() },
+        timeout,
+    ));
     far
 }
 

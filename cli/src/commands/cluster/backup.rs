@@ -110,12 +110,20 @@ pub fn size(bytes: u64) -> String {
     if bytes < 10 << 20 { format!("{}KiB", bytes.div_ceil(1 << 10)) } else { format!("{}MiB", bytes.div_ceil(1 << 20)) }
 }
 
+fn report_lost_revocations(time: impl std::fmt::Display) -> Result<()> {
+    output::line(format_args!(
+        "Access that was revoked after {time} works again: repeat each later `kubeconfig revoke`, `token delete`, `delete node` \
+         and `cert rotate-ca`."
+    ))
+}
+
 async fn restore(flags: Restore) -> Result<()> {
     if let Some(name) = &flags.local {
         kontiki_node::preflight::require_root()?;
         let (restored, previous) =
             kontiki_local::restore::run(name, flags.backup, flags.secret_file, |step| eprintln!("{step}")).await?;
         output::line(format_args!("Restored cluster {name} as of {}.", restored.time))?;
+        report_lost_revocations(restored.time)?;
         if let Some(previous) = previous {
             output::line(format_args!("The servers' previous data is kept in {}.", previous.display()))?;
         }
@@ -132,6 +140,7 @@ async fn restore(flags: Restore) -> Result<()> {
     };
     let restored = backup::restore(&options, |step| eprintln!("{step}")).await?;
     output::line(format_args!("Restored the cluster as of {}, with {} as its only server.", restored.time, restored.name))?;
+    report_lost_revocations(restored.time)?;
     output::line(format_args!(
         "Start it with `kontiki server --cluster-init` and your usual flags, then join the other servers to {}.",
         restored.url

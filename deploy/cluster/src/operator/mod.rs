@@ -1,7 +1,9 @@
 //! Administrative operations on a running cluster. Each goes through the API, with the permissions of a kubeconfig.
 
 mod backups;
+mod ca_rotation;
 mod connection;
+pub mod kubeconfigs;
 pub mod members;
 pub mod nodes;
 mod secrets;
@@ -58,12 +60,12 @@ impl Cluster {
 
     /// Creates a join token that expires after `ttl`, or never if `ttl` is `None`.
     pub async fn create_token(&self, role: Role, ttl: Option<Duration>) -> Result<Token> {
-        create_token(&self.client, &self.info().await?.ca, role, ttl, None).await
+        create_token(&self.client, &self.ca_to_pin().await?, role, ttl, None).await
     }
 
     /// Like [`Self::create_token`], but only one machine can join with the token.
     pub async fn create_one_time_token(&self, role: Role, ttl: Option<Duration>) -> Result<Token> {
-        create_token(&self.client, &self.info().await?.ca, role, ttl, Some(OneTime::default())).await
+        create_token(&self.client, &self.ca_to_pin().await?, role, ttl, Some(OneTime::default())).await
     }
 
     /// The join tokens, expired ones included.

@@ -20,9 +20,12 @@ const SIGNING_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Cluster {
     /// A kubeconfig with a new client certificate. The user has only the rights that RBAC gives to that name and those groups.
-    pub async fn create_kubeconfig(&self, user: &str, groups: &[String], ttl: Duration) -> Result<String> {
+    ///
+    /// Also returns the result of recording it for [`Self::kubeconfigs`], which needs more rights than issuing it.
+    pub async fn create_kubeconfig(&self, user: &str, groups: &[String], ttl: Duration) -> Result<(String, Result<()>)> {
         ensure!((TTL_MIN..=CERTIFICATE_LIFETIME_MAX).contains(&ttl), "--ttl must be from 10m to 8760h");
         ensure!(!user.is_empty() && groups.iter().all(|group| !group.is_empty()), "the user and group names must not be empty");
+        crate::revocation::check_user(user)?;
         let key = KeyPair::generate().context("generate a key")?;
         let spec = json!({
             "request": BASE64_STANDARD.encode(signing_request(&key, user, groups)?),
@@ -39,6 +42,7 @@ impl Cluster {
         self.client.patch::<Value>(REQUESTS, "", name, Some("approval"), approval).await?;
         let signed = tokio::time::timeout(SIGNING_DEADLINE, self.wait_for_certificate(name)).await;
         let certificate = signed.with_context(|| format!("the cluster did not sign the CertificateSigningRequest {name}"))??;
+        let recorded = self.record_kubeconfig(user, groups, &certificate).await;
         kubeconfig_text(
             user,
             &self.url,
@@ -46,6 +50,7 @@ impl Cluster {
             &self.credentials.config.authority_pem,
             &Pair { certificate, key: key.serialize_pem() },
         )
+        .map(|text| (text, recorded))
     }
 
     async fn wait_for_certificate(&self, name: &str) -> Result<String> {

@@ -66,7 +66,15 @@ pub(super) fn finish(options: Options, mut state: State, lock: std::fs::File) ->
         state.settings.check_address(vip.into()).context("--control-plane-vip")?;
     }
     let validity = Mutex::new(Validity::starting(Timestamp::now(), lifetime)?);
-    let enrolled = Enrolled { state: StateFile::save(&options.directory(), state)?, options, validity, _lock: lock };
+    let revocations = Mutex::new(crate::revocation::read_saved(&options.directory())?);
+    let enrolled = Enrolled {
+        state: StateFile::save(&options.directory(), state)?,
+        options,
+        validity,
+        revocations,
+        keys_lock: Mutex::default(),
+        _lock: lock,
+    };
     enrolled.sign_certificates()?;
     Ok(enrolled)
 }

@@ -3,6 +3,7 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context, Result};
+use kontiki_cluster::revocation::{ADMIN_USER, SUPERVISOR_USER};
 use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
 use kontiki_pki::{Authority, Leaf, Pair, service_account_key};
 
@@ -26,7 +27,8 @@ impl Keys {
         let cluster = Authority::read_or_generate(pki, "ca", "kubernetes")?;
         let store = Authority::read_or_generate(pki, "store-ca", "kontiki-store")?;
         leaf(pki, "store-client", &store, &Leaf { common_name: "store-client", ..Leaf::default() })?;
-        let administrator = Leaf { common_name: "kubernetes-admin", organizations: &["system:masters"], ..Leaf::default() };
+        let administrator = Leaf { common_name: ADMIN_USER, organizations: &["system:masters"], ..Leaf::default() };
+        leaf(pki, "supervisor", &cluster, &Leaf { common_name: SUPERVISOR_USER, ..administrator })?;
         Ok(Self {
             administrator: leaf(pki, "admin", &cluster, &administrator)?,
             front_proxy: Authority::read_or_generate(pki, "front-proxy-ca", "front-proxy-ca")?,

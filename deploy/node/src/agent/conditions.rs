@@ -101,7 +101,14 @@ impl Reporter {
         let apparmor = kontiki_kubelet::apparmor::failure().map(|error| (APPARMOR, error));
         let paths = self.pod_network.failure.borrow().clone().map(|error| (POD_NETWORK, error));
         let revocations = self.health.revocations_error.borrow().clone().map(|error| (REVOCATIONS, error));
-        network.chain(paths).chain(revocations).chain(renewal).chain(disk).chain(apparmor).map(|(type_, error)| (type_, excerpt(&error))).collect()
+        network
+            .chain(paths)
+            .chain(revocations)
+            .chain(renewal)
+            .chain(disk)
+            .chain(apparmor)
+            .map(|(type_, error)| (type_, excerpt(&error)))
+            .collect()
     }
 }
 

@@ -1,0 +1,154 @@
+//! Identifies a connection's client by its certificate, and detects when a revocation or a change of the CAs alters the result.
+
+use std::{sync::Arc, time::Duration};
+
+use jiff::Timestamp;
+use kontiki_api::revocation::Revocations;
+use rustls_pki_types::{CertificateDer, UnixTime};
+use tokio::sync::watch;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+use crate::auth::{
+    Peer,
+    certificate::{ReloadingTls, Tls},
+};
+
+/// Publishes each reloaded TLS configuration to the open connections.
+#[derive(Clone)]
+pub(super) struct TlsSource {
+    files: Arc<ReloadingTls>,
+    current: watch::Sender<Tls>,
+}
+
+impl TlsSource {
+    pub(super) fn new(files: Arc<ReloadingTls>) -> Self {
+        Self { current: watch::Sender::new(files.now()), files }
+    }
+
+    /// Reloads the CA files if they have changed.
+    pub(super) fn refresh(&self) {
+        self.current.send_if_modified(|current| {
+            let previous = std::mem::replace(current, self.files.now());
+            !Arc::ptr_eq(&previous.config, &current.config)
+        });
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<Tls> {
+        self.refresh();
+        self.current.subscribe()
+    }
+}
+
+/// The certificate chain from a connection's handshake, which may be empty.
+pub(super) struct ClientIdentity {
+    chain: Vec<CertificateDer<'static>>,
+    /// The leaf's common name and `notBefore`, unverified.
+    subject: Option<(String, Timestamp)>,
+    connected: UnixTime,
+    tls: watch::Receiver<Tls>,
+    revocations: watch::Receiver<Revocations>,
+    /// The subject's entry in `revocations` at the last verification.
+    earliest: Option<Timestamp>,
+}
+
+impl ClientIdentity {
+    pub(super) fn new(
+        chain: Vec<CertificateDer<'static>>,
+        connected: UnixTime,
+        tls: watch::Receiver<Tls>,
+        revocations: watch::Receiver<Revocations>,
+    ) -> Self {
+        Self { subject: chain.first().and_then(subject), chain, connected, tls, revocations, earliest: None }
+    }
+
+    fn earliest_not_before(&self) -> Option<Timestamp> {
+        self.revocations.borrow().earliest_not_before(&self.subject.as_ref()?.0)
+    }
+
+    /// Verifies the chain against the current CAs and revocations. A revoked certificate counts as an untrusted one.
+    pub(super) fn verify(&mut self) -> Peer {
+        self.earliest = self.earliest_not_before();
+        let clients = self.tls.borrow().clients.clone();
+        match self.subject.as_ref().map(|(_, not_before)| *not_before).zip(self.earliest) {
+            Some((not_before, earliest)) if not_before < earliest => {
+                Peer { user: None, is_untrusted: true, ..clients.peer(&self.chain, self.connected) }
+            }
+            // The issuer could not backdate this certificate, and its clock may be ahead of this server's.
+            Some((not_before, earliest)) if not_before == earliest => {
+                let seconds = self.connected.as_secs().max(u64::try_from(not_before.as_second()).unwrap_or_default());
+                clients.peer(&self.chain, UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
+            }
+            _ => clients.peer(&self.chain, self.connected),
+        }
+    }
+
+    /// Waits until [`Self::verify`] returns something other than `peer`.
+    pub(super) async fn changed(mut self, peer: Peer) {
+        while !self.chain.is_empty() {
+            let has_new_cas = tokio::select! {
+                Ok(()) = self.tls.changed() => true,
+                Ok(()) = self.revocations.changed() => false,
+                else => break,
+            };
+            if (has_new_cas || self.earliest_not_before() != self.earliest) && self.verify() != peer {
+                return;
+            }
+        }
+        std::future::pending::<()>().await;
+    }
+}
+
+fn subject(leaf: &CertificateDer<'_>) -> Option<(String, Timestamp)> {
+    let (_, parsed) = X509Certificate::from_der(leaf).ok()?;
+    let name = parsed.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
+    Some((name, Timestamp::from_second(parsed.validity().not_before.timestamp()).unwrap_or(Timestamp::MIN)))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use kontiki_api::revocation::Revocation;
+    use rustls_pki_types::pem::PemObject;
+
+    use super::*;
+    use crate::{
+        auth::certificate::{Serving, server_config},
+        testing::extension::Authority,
+    };
+
+    fn trusting(pem: &str) -> Tls {
+        let resolver = Arc::new(rustls::server::ResolvesServerCertUsingSni::new());
+        server_config(Some(pem.as_bytes()), None, &Serving { resolver, only_tls13: false, cipher_suites: Vec::new() }).unwrap()
+    }
+
+    #[tokio::test]
+    async fn identity_ends_with_its_revocation_or_its_ca() {
+        let (ca, next_ca) = (Authority::new(), Authority::new());
+        let (tls, list) = (watch::Sender::new(trusting(&ca.certificate)), watch::Sender::new(Revocations::default()));
+        let connect = |user: &str, time: UnixTime| {
+            let chain = vec![CertificateDer::from_pem_slice(&ca.sign(user, &[]).certificate).unwrap()];
+            ClientIdentity::new(chain, time, tls.subscribe(), list.subscribe())
+        };
+        let [mut carol, mut dave] = ["carol", "dave"].map(|user| {
+            let mut identity = connect(user, UnixTime::now());
+            let peer = identity.verify();
+            assert!(peer.user.is_some());
+            Box::pin(identity.changed(peer))
+        });
+        list.send_modify(|list| list.insert(Revocation::new("carol", None, Timestamp::now())));
+        assert!(carol.as_mut().now_or_never().is_some());
+        let refused = connect("carol", UnixTime::now()).verify();
+        assert!(refused.user.is_none() && refused.is_untrusted);
+
+        let mut early = connect("erin", UnixTime::since_unix_epoch(Duration::ZERO));
+        assert!(early.verify().user.is_none(), "the certificate is not valid yet");
+        let cutoff = early.subject.as_ref().unwrap().1 - jiff::SignedDuration::from_secs(1);
+        list.send_modify(|list| list.insert(Revocation::new("erin", None, cutoff)));
+        assert!(early.verify().user.is_some(), "a replacement works on a server whose clock is behind");
+
+        tls.send_replace(trusting(&format!("{}{}", ca.certificate, next_ca.certificate)));
+        assert!(dave.as_mut().now_or_never().is_none());
+        tls.send_replace(trusting(&next_ca.certificate));
+        assert!(dave.as_mut().now_or_never().is_some());
+    }
+}

@@ -1,0 +1,123 @@
+//! Revocation of a user's and the administrator's certificates, on the servers and the kubelets of a local cluster.
+
+use std::{
+    fs::{self, File},
+    path::Path,
+    process::Command,
+};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{
+    cluster::text,
+    host::{Host, TINY},
+    kubectl::{Kubectl, program},
+    process::Running,
+};
+
+use crate::wait;
+
+/// How kubectl reports a 401.
+const UNAUTHORIZED: &str = "You must be logged in";
+
+pub fn revocation(host: &Host) -> Result<()> {
+    let run = |line: &str| host.kontiki(&words(line));
+    let up = || run("up --servers 2 --agents 0");
+    up()?;
+    host.import_tiny()?;
+    let admin = host.kubectl()?;
+    let overrides = r#"{"spec":{"nodeName":"server-1","terminationGracePeriodSeconds":0}}"#;
+    let pod = format!("run idle --image={TINY} --overrides={overrides} --command -- sleep 1000");
+    wait("the pod is created", || admin.run(&words(&pod)))?;
+    admin.run(&words("create clusterrolebinding carol --clusterrole=cluster-admin --user=carol"))?;
+    let create = |user: &str, file: &str| host.write(file, run(&format!("kubeconfig create {user}"))?);
+    let (carol, dave) = (create("carol", "carol")?, create("dave", "dave")?);
+    fails(run("kubeconfig revoke carol --kubeconfig dave"), "cannot post path")?;
+    fails(run("kubeconfig revoke system:kontiki:supervisor"), "own identities")?;
+    fails(run("kubeconfig revoke system:node:server-1"), "member remove")?;
+
+    let mut endpoints: Vec<String> = Vec::new();
+    for node in ["server-1", "server-2"] {
+        let address = admin.run(&["get", "node", node, "-o", "jsonpath={.status.addresses[?(@.type=='InternalIP')].address}"])?;
+        endpoints.extend([6443, 10250].map(|port| format!("https://{}:{port}", address.trim())));
+    }
+    let works = |file: &Path| endpoints.iter().try_for_each(|endpoint| probe(host, file, endpoint).map(drop));
+    let is_refused = |file: &Path, endpoints: &[String]| {
+        wait("the certificate is refused", || endpoints.iter().try_for_each(|one| fails(probe(host, file, one), UNAUTHORIZED)))
+    };
+    works(&carol)?;
+    admin.run(&words("wait pod/idle --for=condition=Ready --timeout=120s"))?;
+    let streams = open_streams(host, &carol)?;
+    run("kubeconfig revoke carol")?;
+    works(&create("carol", "carol-again")?)?;
+    is_refused(&carol, &endpoints)?;
+    for (name, mut stream) in streams {
+        wait(&format!("{name} ends"), || stream.0.try_wait()?.context("it still runs"))?;
+    }
+    probe(host, &dave, &endpoints[0])?;
+    let list = run("kubeconfig list")?;
+    let revoked: Vec<bool> = list.lines().filter(|row| row.starts_with("carol ")).map(|row| row.contains("revoked")).collect();
+    ensure!(revoked == [true, false], "{list}");
+
+    let own = host.directory().join("kubeconfig");
+    let of_server = host.state().join("nodes/server-1/etc/admin.kubeconfig");
+    let (copy, copy_of_server) = (host.write("copy", fs::read(&own)?)?, host.write("copy-of-server", fs::read(&of_server)?)?);
+    run("kubeconfig revoke kubernetes-admin")?;
+    is_refused(&copy, &endpoints)?;
+    is_refused(&copy_of_server, &endpoints)?;
+    works(&of_server)?;
+    up()?;
+    works(&own)?;
+    wait("the servers and the supervisor keep their access", || run("status"))?;
+
+    // Without a quorum, the restarted server and kubelet have only their saved lists.
+    let before_restart = fs::read(&of_server)?;
+    run("node kill server-2 --stay-down")?;
+    run("node crash server-1")?;
+    wait("the server restarts", || (fs::read(&of_server)? != before_restart).then_some(()).context("no new kubeconfig"))?;
+    for endpoint in &endpoints[..2] {
+        wait("the new admin kubeconfig works", || probe(host, &of_server, endpoint))?;
+        fails(probe(host, &copy, endpoint), UNAUTHORIZED)?;
+    }
+    Ok(())
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn fails(result: Result<String>, expected: &str) -> Result<()> {
+    let error = format!("{:#}", result.err().with_context(|| format!("succeeded instead of failing with {expected:?}"))?);
+    ensure!(error.contains(expected), "{error}");
+    Ok(())
+}
+
+/// Sends a request that needs no quorum to a server or a kubelet, from the nodes' network.
+fn probe(host: &Host, kubeconfig: &Path, endpoint: &str) -> Result<String> {
+    let path = if endpoint.ends_with(":6443") { "/version" } else { "/healthz" };
+    let mut command = Command::new("nsenter");
+    command.arg(format!("--net=/run/netns/kontiki-{}", host.name)).arg(program()?);
+    command.args(["--request-timeout=30s", "--server", endpoint, "get", "--raw", path]);
+    text(&command.env("KUBECONFIG", kubeconfig).env("NO_PROXY", "*").output()?).with_context(|| endpoint.to_owned())
+}
+
+/// Starts long-running requests over REST and gRPC, and waits for the first output of each.
+fn open_streams(host: &Host, kubeconfig: &Path) -> Result<Vec<(&'static str, Running)>> {
+    let kubectl = Kubectl::new(&program()?, kubeconfig);
+    let (watch, exec) = (["get", "pods", "--watch"], ["exec", "idle", "--", "sh", "-c", "echo started; sleep 1000"]);
+    let mut streams = Vec::new();
+    for (name, mut command) in [
+        ("rest-watch", kubectl.command(&watch)),
+        ("rest-exec", kubectl.command(&exec)),
+        ("rest-port-forward", kubectl.command(&["port-forward", "idle", ":80"])),
+        ("grpc-watch", host.command(&watch)),
+        ("grpc-exec", host.command(&exec)),
+    ] {
+        let log = host.directory().join(name);
+        command.env("KUBECONFIG", kubeconfig).stdout(File::create(&log)?).stderr(File::create(log.with_extension("err"))?);
+        let mut stream = Running::start(&mut command)?;
+        wait(&format!("{name} starts"), || (!fs::read(&log)?.is_empty()).then_some(()).context("no output"))?;
+        ensure!(stream.0.try_wait()?.is_none(), "{name} ended before the revocation");
+        streams.push((name, stream));
+    }
+    Ok(streams)
+}

@@ -1,0 +1,96 @@
+//! Lists and revokes users' kubeconfigs. Each has a record, because its CertificateSigningRequest is deleted after an hour.
+
+use anyhow::{Context, Result, bail};
+use http::Method;
+use jiff::Timestamp;
+use kontiki_api::revocation::{PATH, Revocation, key};
+use serde::{Deserialize, Serialize};
+
+use super::Cluster;
+use crate::{
+    records::{self, Record},
+    revocation::{ADMIN_USER, RevocationRecord, RevokeRequest, Revoked},
+};
+
+/// A certificate from [`Cluster::create_kubeconfig`].
+#[derive(Serialize, Deserialize)]
+struct KubeconfigRecord {
+    id: String,
+    user: String,
+    groups: Vec<String>,
+    not_before: Timestamp,
+    expires: Timestamp,
+}
+
+impl Record for KubeconfigRecord {
+    const KIND: &str = "kubeconfig";
+    fn key(&self) -> &str {
+        &self.id
+    }
+}
+
+/// One kubeconfig or, without an expiry, a user's certificates that have no record.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct Kubeconfig {
+    pub user: String,
+    pub groups: Vec<String>,
+    pub expires: Option<Timestamp>,
+    /// The time of the user's latest revocation, if it covers this kubeconfig.
+    pub revoked: Option<Timestamp>,
+}
+
+impl Cluster {
+    /// Records a new certificate, and deletes the records of expired ones.
+    pub(super) async fn record_kubeconfig(&self, user: &str, groups: &[String], certificate: &str) -> Result<()> {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()).ok().context("the certificate is not PEM")?;
+        let validity = pem.parse_x509().ok().context("the certificate is malformed")?.validity().clone();
+        let not_before = Timestamp::from_second(validity.not_before.timestamp())?;
+        let expires = Timestamp::from_second(validity.not_after.timestamp())?;
+        let record =
+            KubeconfigRecord { id: key(certificate), user: user.to_owned(), groups: groups.to_vec(), not_before, expires };
+        records::put(&self.client, &record, None).await?;
+        // `not_before` is by the cluster's clock. The next call repeats a failed cleanup.
+        for old in records::list::<KubeconfigRecord>(&self.client).await.unwrap_or_default() {
+            if old.expires < not_before {
+                drop(records::delete::<KubeconfigRecord>(&self.client, &old.id).await);
+            }
+        }
+        Ok(())
+    }
+
+    /// The admin kubeconfig, the recorded kubeconfigs that have not expired, and the revoked users.
+    pub async fn kubeconfigs(&self) -> Result<Vec<Kubeconfig>> {
+        let now = self.info().await?.time;
+        let revocations = records::list::<RevocationRecord>(&self.client).await?.into_iter().map(|record| record.revocation);
+        Ok(listing(records::list(&self.client).await?, revocations.collect(), now))
+    }
+
+    /// Revokes all certificates that were issued to `user` until now.
+    pub async fn revoke_user(&self, user: &str) -> Result<Revoked> {
+        self.info().await?;
+        let body = serde_json::to_vec(&RevokeRequest { user: user.to_owned() })?;
+        match self.client.request(Method::POST, PATH.to_owned(), "application/json", body.into()).await {
+            Err(error) if error.status().is_some_and(|status| status.code == 404) => {
+                bail!("the server at {} is too old to revoke certificates; upgrade the cluster first", self.url)
+            }
+            response => Ok(serde_json::from_slice(&response?)?),
+        }
+    }
+}
+
+fn listing(issued: Vec<KubeconfigRecord>, revocations: Vec<Revocation>, now: Timestamp) -> Vec<Kubeconfig> {
+    let admin =
+        Kubeconfig { user: ADMIN_USER.to_owned(), groups: vec!["system:masters".to_owned()], expires: None, revoked: None };
+    let mut rows = vec![admin];
+    for KubeconfigRecord { user, groups, not_before, expires, .. } in issued.into_iter().filter(|record| record.expires >= now) {
+        let revoked = revocations.iter().find(|one| one.user == user && not_before <= one.cutoff).map(|one| one.cutoff);
+        rows.push(Kubeconfig { user, groups, expires: Some(expires), revoked });
+    }
+    for Revocation { user, cutoff } in revocations {
+        if !user.starts_with("system:node:") && !rows.iter().any(|row| row.user == user && row.revoked.is_some()) {
+            rows.push(Kubeconfig { user, groups: Vec::new(), expires: None, revoked: Some(cutoff) });
+        }
+    }
+    rows.sort();
+    rows
+}

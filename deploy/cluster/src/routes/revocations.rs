@@ -1,0 +1,153 @@
+//! Revokes a user's certificates, and serves the list of revocations to kubelets.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use kontiki_api::{
+    object::{condition, meta},
+    resources::NODES,
+    revocation::{NODE_ANNOTATION, PATH, Revocations},
+    status::Status,
+};
+use kontiki_apiserver::service::Call;
+use kontiki_client::ListParams;
+use serde_json::Value;
+
+use super::{Routes, unavailable};
+use crate::{
+    protocol::Member,
+    records::{self, NodeRecord},
+    revocation::{self, ADMIN_USER, RevokeRequest, Revoked},
+    tasks,
+};
+
+/// The longest wait of a long poll. It is below the client's request deadline.
+const POLL_TIMEOUT: Duration = Duration::from_secs(25);
+
+impl Routes {
+    /// For a long poll whose client has this server's list, a future that completes when the client should poll again.
+    pub(super) fn await_revocation(&self, call: &Call) -> Option<BoxFuture<'static, ()>> {
+        if call.info.path != PATH || call.info.method != http::Method::GET {
+            return None;
+        }
+        let api = self.running.api.server();
+        let (mut list, mut cut_off, shutdown) = (api.revocations.subscribe(), api.storage.cut_off.clone(), api.shutdown.clone());
+        // A server without a leader responds with 503, so that the client fails over.
+        if *cut_off.borrow() || list.borrow().digest() != call.info.parameter("known") {
+            return None;
+        }
+        let timeout = POLL_TIMEOUT.mul_f64(rand::random_range(0.8..1.0));
+        Some(Box::pin(async move {
+            tokio::select! {
+                _ = list.changed() => {}
+                _ = cut_off.wait_for(|cut_off| *cut_off) => {}
+                () = shutdown.cancelled() => {}
+                () = tokio::time::sleep(timeout) => {}
+            }
+        }))
+    }
+
+    /// A linearizable read, so that a kubelet never replaces its list with an older one.
+    pub(super) async fn revocations(&self) -> Result<Revocations, Status> {
+        tasks::revocations::catch_up(&self.running).await.map_err(unavailable)?;
+        Ok(self.running.api.server().revocations.borrow().clone())
+    }
+
+    /// Does all slow work before the write, because a caller that revokes itself is disconnected soon after it.
+    pub(super) async fn revoke(&self, request: RevokeRequest) -> Result<Revoked, Status> {
+        let (client, user) = (&self.running.client, request.user.as_str());
+        revocation::check_user(user).map_err(|error| Status::bad_request(error.to_string()))?;
+        let members = self.list_members(false).await?;
+        let joined = records::list::<NodeRecord>(client).await.map_err(unavailable)?;
+        if let Some(reason) = refusal(user, &members, joined.iter().map(|record| record.name.as_str())) {
+            return Err(Status::bad_request(reason));
+        }
+        let nodes = client.list::<Value>(NODES, "", &ListParams::default()).await.map_err(unavailable)?.items;
+        let revoked = report(Timestamp::now(), &members, &nodes);
+        revocation::revoke(client, user, revoked.cutoff).await.map_err(unavailable)?;
+        tracing::info!(user, "revoked a user's certificates");
+        // The revocation is stored, and the background task applies it if this fails.
+        drop(tasks::revocations::catch_up(&self.running).await);
+        Ok(revoked)
+    }
+}
+
+fn is_outdated(member: &Member) -> bool {
+    member.status.as_ref().is_some_and(|status| !status.enforces_revocations)
+}
+
+/// Why `user` cannot be revoked. `joined` holds the names of the machines that have a record.
+fn refusal<'a>(user: &str, members: &[Member], mut joined: impl Iterator<Item = &'a str>) -> Option<String> {
+    if user.starts_with("system:serviceaccount:") {
+        return Some("a ServiceAccount has tokens, not certificates; delete it to invalidate them".to_owned());
+    }
+    if let Some(name) = user.strip_prefix("system:node:").filter(|name| joined.any(|joined| joined == *name)) {
+        let command = if members.iter().any(|member| member.name == name) { "member remove" } else { "delete node" };
+        return Some(format!("{name} would renew its certificate; expel it with `kontiki {command} {name}`"));
+    }
+    let old = members.iter().find(|member| user == ADMIN_USER && is_outdated(member))?;
+    Some(format!("server {} runs a version that calls the other servers as {ADMIN_USER}; upgrade it first", old.name))
+}
+
+fn report(cutoff: Timestamp, members: &[Member], nodes: &[Value]) -> Revoked {
+    let names = |server: fn(&Member) -> bool, node: fn(&Value) -> bool| -> Vec<String> {
+        let servers = members.iter().filter(|member| server(member)).map(|member| member.name.as_str());
+        let all: BTreeSet<&str> = servers.chain(nodes.iter().filter(|one| node(one)).map(meta::name)).collect();
+        all.into_iter().filter(|name| !name.is_empty()).map(str::to_owned).collect()
+    };
+    Revoked {
+        cutoff,
+        outdated: names(is_outdated, |node| node["metadata"]["annotations"][NODE_ANNOTATION].is_null()),
+        unreachable: names(
+            |member| member.status.is_none(),
+            |node| condition(node, "Ready").is_none_or(|ready| ready["status"] == "Unknown"),
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::protocol::ServerStatus;
+
+    fn member(name: &str, enforces: Option<bool>) -> Member {
+        let status = enforces.map(|enforces_revocations| ServerStatus { enforces_revocations, ..ServerStatus::default() });
+        Member {
+            id: 1,
+            name: name.to_owned(),
+            peer: ([192, 0, 2, 1], 2380).into(),
+            url: String::new(),
+            is_learner: false,
+            status,
+        }
+    }
+
+    #[test]
+    fn revocations_that_cannot_work_are_refused() {
+        for (user, is_upgraded, is_refused) in [
+            ("carol", false, false),
+            (ADMIN_USER, false, true),
+            (ADMIN_USER, true, false),
+            ("system:node:joined", true, true),
+            ("system:node:other", true, false),
+            ("system:serviceaccount:a:b", true, true),
+        ] {
+            assert_eq!(refusal(user, &[member("s", Some(is_upgraded))], ["joined"].into_iter()).is_some(), is_refused, "{user}");
+        }
+    }
+
+    #[test]
+    fn report_names_outdated_and_unreachable_machines() {
+        let node = |name: &str, annotation: &str, ready: &str| {
+            json!({ "metadata": { "name": name, "annotations": { annotation: "true" } },
+                "status": { "conditions": [{ "type": "Ready", "status": ready }] } })
+        };
+        let nodes = [node("a1", NODE_ANNOTATION, "True"), node("a2", "other", "True"), node("a3", NODE_ANNOTATION, "Unknown")];
+        let members = [member("s1", Some(true)), member("s2", Some(false)), member("s3", None)];
+        let revoked = report(Timestamp::UNIX_EPOCH, &members, &nodes);
+        assert_eq!([revoked.outdated, revoked.unreachable], [["a2", "s2"], ["a3", "s3"]]);
+    }
+}
