@@ -90,7 +90,7 @@ impl Trust {
         Arc::clone(&self.current.borrow())
     }
 
-    /// Takes a chain that a handshake with `verified_by` has accepted. Returns its subject, unless it is revoked, and a future that
+    /// Takes a chain from a handshake with `verified_by`. Returns its subject, unless it is revoked, and a future that
     /// completes when that subject is revoked or its CA is removed.
     pub fn identify(
         &self,
