@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Cluster IP and port of the Service `web`.
-const WEB: &str = "10.96.0.80:80";
+pub const WEB: &str = "10.96.0.80:80";
 /// A script that serves the node's name over HTTP. Nothing listens on the UDP port.
 const SERVE: &str = "mkdir /www; echo $NODE >/www/index.html; httpd -h /www; trap exit TERM; sleep 86400 & wait";
 /// Timeout for requests that may be dropped.
@@ -41,15 +41,15 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// The machines `m0`, `m1` and so on, at 192.0.2.10 and up. Servers come first, then agents.
-struct Fleet<'a> {
+pub struct Fleet<'a> {
     host: &'a Host,
-    machines: Vec<Machine<'a>>,
-    commands: Vec<String>,
+    pub machines: Vec<Machine<'a>>,
+    pub commands: Vec<String>,
 }
 
 impl<'a> Fleet<'a> {
     /// Starts the cluster and waits until each node's failure detector has reached all its peers.
-    fn start(host: &'a Host, (servers, flags): (u8, &str), (agents, agent_flags): (u8, &str)) -> Result<Self> {
+    pub fn start(host: &'a Host, (servers, flags): (u8, &str), (agents, agent_flags): (u8, &str)) -> Result<Self> {
         let flags = format!("--node-monitor-grace-period-seconds 3600 {flags}");
         let machines = (0..servers + agents).map(|number| Machine::new(host, &format!("m{number}"), 10 + number));
         let mut machines = machines.collect::<Result<Vec<_>>>()?;
@@ -73,7 +73,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// Starts a [`web_pod`] on each of `machines`, as backends of the [`WEB`] Service.
-    fn serve(&self, machines: &[usize]) -> Result<()> {
+    pub fn serve(&self, machines: &[usize]) -> Result<()> {
         let mut objects: Vec<_> = machines.iter().map(|machine| web_pod(&format!("m{machine}"))).collect();
         let ports = json!([{ "name": "tcp", "port": 80, "nodePort": 30080 }, { "name": "udp", "port": 80, "protocol": "UDP" }]);
         objects.push(service("web", json!({ "type": "LoadBalancer", "clusterIP": "10.96.0.80", "ports": ports })));
@@ -81,7 +81,7 @@ impl<'a> Fleet<'a> {
         run(self.host, "wait --for=condition=Ready pods --all --timeout=2m").map(drop)
     }
 
-    fn restart(&mut self, machine: usize, signal: Signal) -> Result<()> {
+    pub fn restart(&mut self, machine: usize, signal: Signal) -> Result<()> {
         self.machines[machine].stop(signal)?;
         self.machines[machine].start(&self.commands[machine])
     }
@@ -92,7 +92,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// Waits until 40 consecutive requests from machine `client` succeed and reach exactly the pods on the `expected` machines.
-    fn wait_for_backends(&self, client: usize, address: &str, expected: &[usize]) -> Result<()> {
+    pub fn wait_for_backends(&self, client: usize, address: &str, expected: &[usize]) -> Result<()> {
         let expected: BTreeSet<_> = expected.iter().map(|machine| format!("m{machine}")).collect();
         inside(&self.machines[client].network()?, || {
             wait(&format!("{address} leads from m{client} to {expected:?}"), || {
@@ -139,7 +139,7 @@ fn inside<T: Send>(network: &File, work: impl FnOnce() -> Result<T> + Send) -> R
 }
 
 /// Repeats `request` in a machine's network namespace while `disturb` runs. Every request must succeed.
-fn without_failures(network: &File, request: fn() -> Result<()>, disturb: impl FnOnce() -> Result<()>) -> Result<()> {
+pub fn without_failures(network: &File, request: fn() -> Result<()>, disturb: impl FnOnce() -> Result<()>) -> Result<()> {
     const REQUESTS_MAX: usize = 20_000;
     const INTERVAL: Duration = Duration::from_millis(10);
     let is_done = AtomicBool::new(false);
@@ -156,7 +156,7 @@ fn without_failures(network: &File, request: fn() -> Result<()>, disturb: impl F
 }
 
 /// Returns the name of the node that responds.
-fn get(address: &str, timeout: Duration) -> Result<String> {
+pub fn get(address: &str, timeout: Duration) -> Result<String> {
     exchange(TcpStream::connect_timeout(&address.parse()?, timeout)?, timeout)
 }
 

@@ -15,6 +15,15 @@ pub const NODE_CA: &str = "node-ca";
 pub const STORE_CA: &str = "store-ca";
 /// Signs the client certificate for aggregated API servers.
 pub const FRONT_PROXY_CA: &str = "front-proxy-ca";
+/// During a rotation, the former [`CA`], which signs the API's certificate until the operator confirms.
+pub const SERVING_CA: &str = "serving-ca";
+/// The file stem and the common name of each CA.
+pub const AUTHORITIES: [(&str, &str); 4] =
+    [(CA, "kubernetes"), (NODE_CA, "kontiki-nodes"), (STORE_CA, "kontiki-store"), (FRONT_PROXY_CA, "front-proxy-ca")];
+/// Further keys that verify ServiceAccount tokens.
+pub const SERVICE_ACCOUNT_PUBLIC: &str = "service-account.pub";
+/// The hashes with which tokens pinned the cluster's earlier CAs, one per line.
+pub const FORMER_PINS: &str = "former-pins";
 pub const SERVICE_ACCOUNT_KEY: &str = "service-account.key";
 pub const ENCRYPTION: &str = "encryption.yaml";
 
@@ -30,12 +39,27 @@ const FILES: [&str; 10] = [
     SERVICE_ACCOUNT_KEY,
     ENCRYPTION,
 ];
+/// Files that a rotation of the CAs creates.
+const OPTIONAL_FILES: [&str; 2] = [SERVICE_ACCOUNT_PUBLIC, FORMER_PINS];
+
+/// The permissions of the file `name`.
+pub fn mode(name: &str) -> u32 {
+    if name.ends_with(".crt") { PUBLIC } else { SECRET }
+}
+
+/// The certificate that signs, of a CA's bundle.
+pub fn first_certificate(bundle: &str) -> &str {
+    bundle.split_inclusive("-----END CERTIFICATE-----\n").next().unwrap_or_default()
+}
+
+/// The CA that signs the API's certificate.
+pub fn serving_ca(pki: &Path) -> Result<Authority> {
+    Authority::read(pki, if pki.join(format!("{SERVING_CA}.key")).exists() { SERVING_CA } else { CA })
+}
 
 /// Creates the keys that `pki` lacks.
 pub fn generate(pki: &Path) -> Result<()> {
-    for (name, common_name) in
-        [(CA, "kubernetes"), (NODE_CA, "kontiki-nodes"), (STORE_CA, "kontiki-store"), (FRONT_PROXY_CA, "front-proxy-ca")]
-    {
+    for (name, common_name) in AUTHORITIES {
         Authority::read_or_generate(pki, name, common_name)?;
     }
     if !pki.join(SERVICE_ACCOUNT_KEY).exists() {
@@ -64,16 +88,17 @@ pub fn export_with(pki: &Path, replaced: &[(&str, &Path)]) -> Result<Vec<u8>> {
         Some((_, path)) => read_text(path),
         None => read_text(&pki.join(name)),
     };
-    let files = FILES.iter().map(|name| Ok((name, read(name)?))).collect::<Result<BTreeMap<_, _>>>()?;
+    let names = FILES.into_iter().chain(OPTIONAL_FILES.into_iter().filter(|name| pki.join(name).exists()));
+    let files = names.map(|name| Ok((name, read(name)?))).collect::<Result<BTreeMap<_, _>>>()?;
     Ok(serde_json::to_vec(&files)?)
 }
 
 /// Writes a bundle from [`export`] to `pki`.
 pub fn import(pki: &Path, bundle: &[u8]) -> Result<()> {
     let files: BTreeMap<String, String> = serde_json::from_slice(bundle).context("decode the cluster's keys")?;
-    for name in FILES {
+    for name in FILES.into_iter().chain(OPTIONAL_FILES.into_iter().filter(|name| files.contains_key(*name))) {
         let contents = files.get(name).with_context(|| format!("the cluster's keys lack {name}"))?;
-        write_atomically(&pki.join(name), contents.as_bytes(), if name.ends_with(".crt") { PUBLIC } else { SECRET })?;
+        write_atomically(&pki.join(name), contents.as_bytes(), mode(name))?;
     }
     Ok(())
 }

@@ -44,6 +44,11 @@ impl Token {
         ca_hash(ca_pem).is_ok_and(|hash| hash == self.ca_hash)
     }
 
+    /// The result of [`pin_of`] for the CA certificate for which the token was generated.
+    pub(super) fn pin(&self) -> String {
+        hex::encode(self.ca_hash)
+    }
+
     pub(super) fn proof(&self) -> String {
         self.derive("kontiki join proof")
     }
@@ -85,6 +90,11 @@ fn ca_hash(pem: &str) -> Result<[u8; 32]> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>()?;
     anyhow::ensure!(!certificates.is_empty(), "the cluster's CA certificate is missing");
     Ok(certificates.iter().fold(Sha256::new(), |hash, certificate| hash.chain_update(certificate)).finalize().into())
+}
+
+/// The hexadecimal hash with which a token pins `ca_pem`.
+pub(super) fn pin_of(ca_pem: &str) -> Result<String> {
+    ca_hash(ca_pem).map(hex::encode)
 }
 
 /// Hashes a token proof or a node secret for storage. Both are random values, so no salt or key stretching is needed.

@@ -1,4 +1,4 @@
-//! `kontiki cert`: shows when the machines' certificates expire, and triggers early renewal.
+//! `kontiki cert`: shows when the machines' certificates expire, triggers early renewal, and rotates the CAs.
 
 use std::time::Duration;
 
@@ -16,6 +16,15 @@ pub enum Command {
         #[arg(long, default_value = "1m", value_parser = super::duration)]
         timeout: Duration,
     },
+    /// Replace the CAs and all other keys that the servers share, without a restart; safe to interrupt
+    RotateCa {
+        /// Stop trusting the old keys; run the command without this flag first, which lists what may stop working
+        #[arg(long)]
+        confirm: bool,
+        /// How long to wait without progress; the servers continue the rotation afterwards
+        #[arg(long, default_value = "1m", value_parser = super::duration)]
+        timeout: Duration,
+    },
 }
 
 pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
@@ -25,6 +34,7 @@ pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
             let row = |record: &NodeRecord| [record.name.clone(), record.role.to_string(), expiry(record)];
             super::print_table(["NAME", "ROLE", "EXPIRES"], cluster.certificates().await?.iter().map(row))
         }
+        Command::RotateCa { confirm, timeout } => super::rotate_ca::run(cluster, confirm, timeout).await,
         Command::Rotate { timeout } => {
             let report = |record: &NodeRecord| {
                 output::line(format_args!("{}: renewed until {}", super::printable(&record.name), expiry(record)))

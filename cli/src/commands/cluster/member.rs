@@ -24,6 +24,7 @@ pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
         Command::Remove { name } => {
             let volumes = cluster.remove_member(&name).await?;
             output::line(format_args!("member {name} was removed"))?;
+            output::line("its disk still has the cluster's keys; unless you erase it, run `kontiki cert rotate-ca`")?;
             let describe = |volume| format!("{volume} has lost its node; its files stay on that machine's disk");
             volumes.into_iter().try_for_each(|volume| output::line(super::printable(&describe(volume))))
         }

@@ -4,6 +4,7 @@ pub mod backup;
 pub mod cert;
 pub mod kubeconfig;
 pub mod member;
+mod rotate_ca;
 pub mod secrets;
 pub mod token;
 

@@ -75,6 +75,7 @@ impl Tokens {
 impl Enrollment for Tokens {
     async fn invite(&self, node: &str, valid_for: Duration) -> Result<(String, String)> {
         let Running { client, server, .. } = &*self.0;
+        anyhow::ensure!(self.0.ca_step.lock().is_none(), crate::ca_rotation::IN_PROGRESS);
         self.revoke(node).await?;
         let one_time = OneTime { node: Some(node.to_owned()), used_by: None };
         let token =

@@ -33,20 +33,23 @@ const SNAPSHOT_ATTEMPTS_MAX: usize = 5;
 impl Enrolled {
     /// The file with the secret of this server's backups.
     pub(crate) fn backup_secret_file(&self) -> PathBuf {
-        self.options.backups.secret_file.clone().unwrap_or_else(|| self.options.directory().join("backup-secret"))
+        self.options.backups.secret_file.clone().unwrap_or_else(|| self.options.directory().join(secret::FILE))
     }
 
     /// Generates the backup secret file, unless it already exists or the operator has supplied a secret.
     pub(crate) fn generate_backup_secret(&self) -> Result<()> {
+        let _guard = self.lock_keys()?;
         match self.options.backups.secret_file {
             Some(_) => Ok(()),
             None => secret::generate(&self.backup_secret_file(), &self.options.pki()),
         }
     }
 
-    /// The name for a backup taken now. [`Name::cluster`] is derived from the store's CA, so it changes after a reset or restore.
+    /// The name for a backup taken now. [`Name::cluster`] is derived from the store's CA, so it changes after a reset, a restore
+    /// or a rotation of the CAs.
     pub(crate) fn backup_name(&self, kind: Kind) -> Result<Name> {
-        let cluster = token::hash(&read_text(&self.options.pki().join("store-ca.crt"))?)[..CLUSTER_DIGITS].to_owned();
+        let bundle = read_text(&self.options.pki().join("store-ca.crt"))?;
+        let cluster = token::hash(keys::first_certificate(&bundle))[..CLUSTER_DIGITS].to_owned();
         Ok(Name { time: Timestamp::from_second(Timestamp::now().as_second())?, cluster, server: self.name(), kind })
     }
 }
@@ -85,11 +88,12 @@ pub async fn delete(running: &Running, names: Vec<Name>) -> Result<()> {
 
 async fn write(running: &Arc<Running>, main: &tokio::runtime::Handle, name: Name) -> Result<Stored> {
     let server = &running.server;
-    server.generate_backup_secret()?;
-    let secret = secret::read(&server.backup_secret_file())?;
     let staging = Staging::create(server.options.directory().join("backup.tmp"))?;
     let (snapshot, packed) = (staging.0.join("snapshot"), staging.0.join("backup"));
     let keys = save_snapshot(running, main, &snapshot).await?;
+    // Read the secret after the keys, so that the secret from before a rotation of the CAs never encrypts the new keys.
+    server.generate_backup_secret()?;
+    let secret = secret::read(&server.backup_secret_file())?;
     let state = server.state.get();
     let manifest = Manifest { time: name.time, settings: state.settings, servers: state.servers, epoch: state.epoch, keys };
     archive::pack(&manifest, &snapshot, &secret, &packed).with_context(|| format!("write {}", packed.display()))?;
@@ -116,7 +120,7 @@ async fn save_snapshot(running: &Arc<Running>, main: &tokio::runtime::Handle, pa
 
 /// Exports the cluster's keys, using the operator's ServiceAccount key and encryption configuration if flags override them.
 fn keys_in_use(server: &Enrolled) -> Result<Vec<u8>> {
-    let credentials = server.credentials();
+    let (_guard, credentials) = (server.lock_keys()?, server.credentials());
     let mut replaced = vec![(keys::SERVICE_ACCOUNT_KEY, credentials.service_account_key.as_path())];
     replaced.extend(credentials.encryption.as_ref().map(|(path, _)| (keys::ENCRYPTION, path.as_path())));
     keys::export_with(&server.options.pki(), &replaced)

@@ -4,7 +4,7 @@
 //! format, and a [`Location`] stores each file under a [`Name`]. `schedule` decides when backups are taken and deleted, and
 //! [`restore`] turns a backup into the data directory of a cluster's first server.
 
-mod archive;
+pub(super) mod archive;
 pub(super) mod create;
 mod encryption;
 mod location;
@@ -12,7 +12,7 @@ mod name;
 mod restore;
 mod s3;
 pub(super) mod schedule;
-mod secret;
+pub(super) mod secret;
 mod status;
 
 use std::{num::NonZeroUsize, path::PathBuf, time::Duration};

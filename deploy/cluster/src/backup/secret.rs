@@ -6,6 +6,8 @@ use anyhow::{Context, Result, ensure};
 use kontiki_host::files::{SECRET, write_atomically};
 use ring::hmac;
 
+/// The generated secret, in a server's directory.
+pub const FILE: &str = "backup-secret";
 const BYTES_MIN: usize = 16;
 const BYTES_MAX: usize = 4096;
 
@@ -29,8 +31,12 @@ pub fn generate(path: &Path, pki: &Path) -> Result<()> {
     if path.exists() {
         return Ok(());
     }
-    let key = hmac::Key::new(hmac::HMAC_SHA256, &kontiki_node::files::read(&pki.join("ca.key"))?);
-    write_atomically(path, format!("{}\n", hex::encode(hmac::sign(&key, b"kontiki backup secret"))).as_bytes(), SECRET)
+    write_atomically(path, derive(&kontiki_node::files::read(&pki.join("ca.key"))?).as_bytes(), SECRET)
+}
+
+/// The contents of [`FILE`] for a CA's private key.
+pub fn derive(ca_key: &[u8]) -> String {
+    format!("{}\n", hex::encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, ca_key), b"kontiki backup secret")))
 }
 
 #[cfg(test)]

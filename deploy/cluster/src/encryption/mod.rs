@@ -12,7 +12,7 @@ pub(super) mod fence;
 mod keyring;
 mod record;
 mod rewrite;
-mod storage;
+pub(super) mod storage;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -24,6 +24,7 @@ use kontiki_store::kv::Kv;
 
 use self::{keyring::Key, record::Record, storage::Stored};
 use crate::{
+    ca_rotation::{self, Stage},
     keys,
     protocol::{KeyRotation, RotationStep},
     server::{Enrolled, Running},
@@ -42,6 +43,11 @@ fn file(server: &Enrolled) -> PathBuf {
 /// Whether the API server uses the cluster-managed `encryption.yaml`, with automatic reload enabled.
 pub(super) fn is_managed(server: &Enrolled, configuration: Option<&(PathBuf, bool)>) -> bool {
     configuration.is_some_and(|(path, reloads)| *reloads && *path == file(server))
+}
+
+/// False if the operator has replaced or edited the encryption configuration.
+pub(super) fn can_rotate(running: &Running) -> bool {
+    running.manages_encryption && keyring::read(&file(&running.server)).is_ok()
 }
 
 fn sealing_key(server: &Enrolled) -> Result<String> {
@@ -74,7 +80,8 @@ pub(super) async fn run(running: Arc<Running>) {
                 let waits = is_stalled && !waiting_for.is_empty();
                 let problem = waits.then(|| format!("the rotation of the encryption key waits for {}", waiting_for.join(", ")));
                 running.report(TASK, problem.into_iter().collect());
-                is_stalled = tokio::time::timeout(INTERVAL, storage::changed(&running.store, revision)).await.is_err();
+                is_stalled =
+                    tokio::time::timeout(INTERVAL, storage::changed(&running.store, storage::PREFIX, revision)).await.is_err();
             }
             Err(error) => {
                 running.report(TASK, vec![format!("cannot {TASK}: {error:#}")]);
@@ -90,7 +97,7 @@ async fn sync(running: &Running) -> Result<(i64, Vec<String>)> {
     let (store, stored) = (&running.store, storage::read(&running.store).await?);
     let Some(record) = &stored.record else { return Ok((stored.revision, Vec::new())) };
     // Between rotations, do nothing if the operator has replaced or edited the encryption configuration.
-    if record.step == RotationStep::Done && (!running.manages_encryption || keyring::read(&file(&running.server)).is_err()) {
+    if record.step == RotationStep::Done && !can_rotate(running) {
         return Ok((stored.revision, Vec::new()));
     }
     ensure!(running.manages_encryption, "this server has its own --encryption-provider-config");
@@ -154,6 +161,11 @@ fn keys_to_replace(running: &Running) -> Result<Vec<Key>> {
 /// and may be retried.
 pub(super) async fn start(running: &Running) -> Result<Result<KeyRotation>> {
     let stored = storage::read(&running.store).await?;
+    // The servers have different sealing keys while a rotation of the CAs replaces `ca.key`.
+    let (stage, same_stage) = ca_rotation::storage::stage(&running.store).await?;
+    if stage < Stage::Rekeying {
+        return Ok(Err(anyhow!(ca_rotation::IN_PROGRESS)));
+    }
     let mut is_new = false;
     if stored.record.as_ref().is_none_or(|record| record.step == RotationStep::Done) {
         running.api.server().storage.wait_for(stored.revision).await.map_err(|status| anyhow!(status.message))?;
@@ -164,7 +176,7 @@ pub(super) async fn start(running: &Running) -> Result<Result<KeyRotation>> {
         let sealing_key = sealing_key(&running.server)?;
         let record = Record::begin(stored.record.as_ref(), &local, Key::generate(), &sealing_key, Timestamp::now())?;
         // If two requests race, the second loses this compare-and-swap and returns the rotation that the first started.
-        is_new = storage::replace(&running.store, stored.version, &record, &[]).await?;
+        is_new = storage::begin(&running.store, stored.version, same_stage, &record).await?;
     }
     let rotation = status(running).await?.context("the rotation's record has disappeared")?;
     Ok(Ok(KeyRotation { is_new, ..rotation }))

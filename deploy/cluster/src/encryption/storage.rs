@@ -11,8 +11,8 @@ use kontiki_store::kv::Kv;
 
 use super::{fence, record::Record};
 
-const PREFIX: &str = "/kontiki/encryption/rotation/";
-const RECORD: &str = "/kontiki/encryption/rotation/record";
+pub const PREFIX: &str = "/kontiki/encryption/rotation/";
+pub const RECORD: &str = "/kontiki/encryption/rotation/record";
 /// Prefix of the store keys that belong to the current step: [`PROGRESS`], and one acknowledgement per member.
 const STEP_PREFIX: &str = "/kontiki/encryption/rotation/step/";
 const PROGRESS: &str = "/kontiki/encryption/rotation/step/progress";
@@ -48,11 +48,11 @@ pub async fn read(store: &dyn Kv) -> Result<Stored> {
     Ok(stored)
 }
 
-/// Waits until any rotation entry changes after `revision`. Never completes if the watch fails.
-pub async fn changed(store: &dyn Kv, revision: i64) {
+/// Waits until any entry below `prefix` changes after `revision`. Never completes if the watch fails.
+pub async fn changed(store: &dyn Kv, prefix: &'static str, revision: i64) {
     let request = pb::WatchCreateRequest {
-        key: PREFIX.into(),
-        range_end: range_end(PREFIX),
+        key: prefix.into(),
+        range_end: range_end(prefix),
         start_revision: revision + 1,
         ..Default::default()
     };
@@ -72,6 +72,12 @@ pub async fn acknowledge(store: &dyn Kv, version: i64, member: u64) -> Result<()
 
 pub fn progress(checked: u64, total: u64) -> Request {
     put(PROGRESS, serde_json::json!([checked, total]).to_string())
+}
+
+/// Stores a rotation's first step. Returns false if the record is not at `version` or `condition` fails.
+pub async fn begin(store: &dyn Kv, version: i64, condition: pb::Compare, record: &Record) -> Result<bool> {
+    let request = transaction(vec![is_at(RECORD, version), condition], vec![put(RECORD, serde_json::to_vec(record)?)]);
+    Ok(store.txn(request).await?.succeeded)
 }
 
 /// Stores the next step and fences the named keys. Returns false if the record is not at `version`.

@@ -33,6 +33,7 @@ pub struct Cluster {
     pub is_kontiki: bool,
     /// URLs of the servers when the kubeconfig was written.
     pub known_servers: Vec<String>,
+    pub(super) path: PathBuf,
     pub(super) client: Client,
     pub(super) credentials: CurrentContext,
 }
@@ -56,6 +57,7 @@ impl Cluster {
             url: credentials.url.clone(),
             is_kontiki: credentials.name == NAME,
             credentials,
+            path,
         })
     }
 

@@ -12,8 +12,8 @@ use super::{Cluster, POLL_INTERVAL};
 use crate::protocol::{self, KeyRotation, RotationStep};
 
 /// Timeout of one poll. A server that has lost power does not close its connections.
-const POLL_DEADLINE: Duration = Duration::from_secs(5);
-const CONTINUES: &str = "The servers continue the rotation when they can; run this command again to follow it";
+pub(super) const POLL_DEADLINE: Duration = Duration::from_secs(5);
+pub(super) const CONTINUES: &str = "The servers continue the rotation when they can; run this command again to follow it";
 
 impl Cluster {
     /// Starts a rotation unless one is in progress, waits for it to finish, and returns the new key's name. On each poll, calls

@@ -50,6 +50,7 @@ pub async fn reset(options: Options) -> Result<i64> {
     );
     state.phase = Phase::Resetting;
     StateFile::save(&directory, state.clone())?;
+    crate::ca_rotation::files::recover(&directory)?;
     keys::replace_store_ca(&options.pki())?;
     (state.servers, state.epoch) = (vec![state.address()], state.epoch + 1);
     let server = enrollment::finish(options, state, lock)?;

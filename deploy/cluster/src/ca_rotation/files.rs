@@ -1,0 +1,125 @@
+//! The files that each stage changes in a machine's state directory, and their crash-safe installation.
+
+use std::{path::Path, time::Duration};
+
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+use kontiki_host::files::{SECRET, remove_if_exists, write_atomically};
+use kontiki_node::files::{read, read_text};
+
+use super::{Stage, record::Files};
+use crate::{
+    backup::secret,
+    keys,
+    token::{self, Token},
+};
+
+/// How long a machine waits before it acknowledges a change. Its components reload a file within a second.
+pub(super) const RELOAD_DELAY: Duration = Duration::from_millis(1500);
+/// Holds the [`Changes`] while they are applied.
+const JOURNAL: &str = "ca-rotation.journal";
+
+/// Paths relative to the state directory with their new contents, in the order of installation. `None` deletes the file.
+pub(super) type Changes = Vec<(String, Option<String>)>;
+
+fn in_pki(name: &str, contents: String) -> (String, Option<String>) {
+    (format!("pki/{name}"), Some(contents))
+}
+
+fn read_or_empty(path: &Path) -> Result<String> {
+    if path.exists() { read_text(path) } else { Ok(String::new()) }
+}
+
+/// Appends `entry` unless `list` has it.
+fn append(list: &str, entry: &str) -> String {
+    let separator = if list.is_empty() || list.ends_with('\n') { "" } else { "\n" };
+    if list.contains(entry) { list.to_owned() } else { format!("{list}{separator}{entry}") }
+}
+
+/// Whether `token` pins a CA that this machine's cluster had before a rotation.
+pub fn was_pinned(directory: &Path, token: &Token) -> bool {
+    let pins = read_text(&directory.join("pki").join(keys::FORMER_PINS)).unwrap_or_default();
+    pins.lines().any(|pin| pin == token.pin())
+}
+
+/// The changes to the bundles that `public` names. In a CA's bundle, the first certificate is the one that signs.
+pub(super) fn plan_bundles(directory: &Path, stage: Stage, public: &Files) -> Result<Changes> {
+    let (pki, mut changes) = (directory.join("pki"), Changes::new());
+    if stage == Stage::Trusting {
+        let pin = format!("{}\n", token::pin_of(&read_text(&pki.join("ca.crt"))?)?);
+        changes.push(in_pki(keys::FORMER_PINS, append(&read_or_empty(&pki.join(keys::FORMER_PINS))?, &pin)));
+    }
+    for (name, new) in public {
+        let mut bundle = read_or_empty(&pki.join(name))?;
+        if name == keys::SERVICE_ACCOUNT_PUBLIC {
+            // A restore may have installed an operator's key in a format that rcgen cannot parse. A private key verifies too.
+            let key = read_text(&pki.join(keys::SERVICE_ACCOUNT_KEY))?;
+            bundle = append(&bundle, &rcgen::KeyPair::from_pem(&key).map_or(key, |pair| pair.public_key_pem()));
+        }
+        let contents = match stage {
+            Stage::Trusting | Stage::Renewing => append(&bundle, new),
+            Stage::Switching => format!("{new}{}", bundle.replace(new.as_str(), "")),
+            Stage::Dropping => new.clone(),
+            _ => continue,
+        };
+        changes.push(in_pki(name, contents));
+    }
+    Ok(changes)
+}
+
+/// A server's changes, except for its backup secret. `private` is used only in [`Stage::Switching`].
+pub(super) fn plan_server(directory: &Path, stage: Stage, public: &Files, private: &Files) -> Result<Changes> {
+    let (pki, mut changes) = (directory.join("pki"), Changes::new());
+    for extension in ["crt", "key"] {
+        let name = format!("{}.{extension}", keys::SERVING_CA);
+        if stage == Stage::Serving {
+            changes.push((format!("pki/{name}"), None));
+        } else if stage == Stage::Switching && !pki.join(&name).exists() {
+            changes.push(in_pki(&name, read_text(&pki.join(format!("ca.{extension}")))?));
+        }
+    }
+    changes.extend(plan_bundles(directory, stage, public)?);
+    if stage == Stage::Switching {
+        changes.extend(private.iter().map(|(name, key)| in_pki(name, key.clone())));
+    }
+    Ok(changes)
+}
+
+/// Replaces the generated backup secret with that of `ca_key`, and keeps the former one for the older backups.
+pub(super) fn plan_backup_secret(directory: &Path, ca_key: &str, now: Timestamp) -> Result<Changes> {
+    let (former, new) = (read_or_empty(&directory.join(secret::FILE))?, secret::derive(ca_key.as_bytes()));
+    // A missing file is generated from the current `ca.key` when a backup needs it.
+    if former.is_empty() || former == new {
+        return Ok(Changes::new());
+    }
+    let kept = format!("{}-until-{}", secret::FILE, now.strftime("%Y%m%dT%H%M%SZ"));
+    Ok(vec![(kept, Some(former)), (secret::FILE.to_owned(), Some(new))])
+}
+
+/// Applies `changes`. After an interruption, either none were applied or [`recover`] applies the rest.
+pub(super) fn install(directory: &Path, changes: &Changes) -> Result<()> {
+    write_atomically(&directory.join(JOURNAL), &serde_json::to_vec(changes)?, SECRET)?;
+    recover(directory)
+}
+
+/// Completes an interrupted installation, if there is one.
+pub fn recover(directory: &Path) -> Result<()> {
+    let journal = directory.join(JOURNAL);
+    if !journal.exists() {
+        return Ok(());
+    }
+    let changes: Changes =
+        serde_json::from_slice(&read(&journal)?).with_context(|| format!("{} is damaged", journal.display()))?;
+    for (name, contents) in changes {
+        match contents {
+            Some(contents) => write_atomically(&directory.join(&name), contents.as_bytes(), keys::mode(&name))?,
+            None => remove_if_exists(&directory.join(&name))?,
+        }
+    }
+    let sync = |path: &Path| {
+        std::fs::File::open(path).and_then(|file| file.sync_all()).with_context(|| format!("sync {}", path.display()))
+    };
+    sync(&directory.join("pki"))?;
+    remove_if_exists(&journal)?;
+    sync(directory)
+}

@@ -1,0 +1,139 @@
+//! Starts, confirms and polls a rotation of the CAs. The servers do the work, so the caller may stop at any time.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use http::Method;
+use jiff::Timestamp;
+use kontiki_api::{
+    object::meta,
+    records as stored,
+    resources::{NODES, PODS, SECRETS},
+};
+use kontiki_client::{Client, ListParams};
+use kontiki_node::sleep_with_jitter;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::{
+    ADMIN_KUBECONFIG, Cluster, NodeRecord, POLL_INTERVAL,
+    secrets::{CONTINUES, POLL_DEADLINE},
+};
+use crate::{
+    ca_rotation::{CaRotation, IN_PROGRESS, Stage},
+    protocol, records,
+};
+
+/// The kind of the records of [`Cluster::create_kubeconfig`].
+const KUBECONFIG: &str = "kubeconfig";
+
+async fn request(client: &Client, method: Method, query: &str) -> Result<CaRotation> {
+    match client.request(method, format!("{}{query}", protocol::CA_ROTATION), "", Bytes::new()).await {
+        Err(error) if error.is_not_found() => bail!("the server cannot rotate the CAs; upgrade every machine first"),
+        response => Ok(serde_json::from_slice(&response?)?),
+    }
+}
+
+impl Cluster {
+    /// The CA certificate that a new token pins. Fails during a rotation, which would void the token.
+    pub(super) async fn ca_to_pin(&self) -> Result<String> {
+        let info = self.info().await?;
+        ensure!(info.ca_step.is_none() || request(&self.client, Method::GET, "").await?.stage == Stage::Done, IN_PROGRESS);
+        Ok(info.ca)
+    }
+
+    /// A client of all known servers, with the kubeconfig as it is on disk: a server rewrites its own at each stage.
+    fn reconnect(&self) -> Result<Client> {
+        let current = Self::open(Some(&self.path)).ok().filter(|current| current.url == self.url);
+        current.as_ref().unwrap_or(self).client_of([vec![self.url.clone()], self.known_servers.clone()].concat())
+    }
+
+    /// Starts a rotation unless one is in progress.
+    pub async fn start_ca_rotation(&self) -> Result<CaRotation> {
+        self.info().await?;
+        request(&self.client, Method::POST, "").await
+    }
+
+    /// Allows the rotation to drop the old CAs. Fails if that would lock out this kubeconfig.
+    pub async fn confirm_ca_rotation(&self) -> Result<CaRotation> {
+        self.info().await?;
+        let rotation = request(&self.client, Method::GET, "").await?;
+        // A server lists the new CA first from the moment that it signs with it.
+        ensure!(
+            rotation.stage != Stage::Confirming || self.credentials.config.authority_pem.starts_with(&rotation.ca),
+            "this kubeconfig would stop working; run the command on a server, or with a new copy of its {ADMIN_KUBECONFIG}"
+        );
+        request(&self.client, Method::POST, &format!("?confirm={}", rotation.id)).await
+    }
+
+    /// Waits until the rotation needs a confirmation or has ended. `timeout` and `on_poll` are as for [`Self::rotate_key`].
+    pub async fn follow_ca_rotation(
+        &self,
+        mut rotation: CaRotation,
+        timeout: Duration,
+        mut on_poll: impl FnMut(&CaRotation, Duration) -> Result<()>,
+    ) -> Result<CaRotation> {
+        let mut changed = Instant::now();
+        loop {
+            on_poll(&rotation, changed.elapsed())?;
+            if matches!(rotation.stage, Stage::Confirming | Stage::Done) {
+                return Ok(rotation);
+            }
+            sleep_with_jitter(POLL_INTERVAL * 2).await;
+            let client = self.reconnect()?;
+            match tokio::time::timeout(POLL_DEADLINE, request(&client, Method::GET, "")).await.context("timed out").flatten() {
+                Ok(read) if read != rotation => (rotation, changed) = (read, Instant::now()),
+                _ if changed.elapsed() < timeout => {}
+                Ok(_) if rotation.waiting_for.is_empty() => {
+                    bail!("no progress in {timeout:?}; see `kontiki status`. {CONTINUES}")
+                }
+                Ok(_) => bail!(
+                    "the rotation waits for {}: start or remove a machine that is down; see `kontiki status`. {CONTINUES}",
+                    rotation.waiting_for.join(", ")
+                ),
+                Err(error) => bail!("cannot follow the rotation at {}: {error:#}. {CONTINUES}", self.url),
+            }
+        }
+    }
+
+    /// The kind and name of everything that may hold a credential from before `switched`.
+    pub async fn older_credentials(&self, switched: Timestamp) -> Result<Vec<[String; 2]>> {
+        let client = self.reconnect()?;
+        let tokens =
+            ListParams { field_selector: "type=kubernetes.io/service-account-token".to_owned(), ..ListParams::default() };
+        let mut pods = client.list::<Value>(PODS, "", &ListParams::default()).await?.items;
+        pods.retain(uses_token);
+        let is_older = |object: &&Value| {
+            meta::text(object, "creationTimestamp").parse::<Timestamp>().ok().is_none_or(|created| created <= switched)
+        };
+        let mut found = Vec::new();
+        for (kind, objects) in [("pod", pods), ("token Secret", client.list::<Value>(SECRETS, "", &tokens).await?.items)] {
+            for object in objects.iter().filter(is_older) {
+                found.push([kind.to_owned(), format!("{}/{}", meta::namespace(object), meta::name(object))]);
+            }
+        }
+        let kubeconfigs =
+            ListParams { field_selector: format!("type={}", stored::secret_type(KUBECONFIG)), ..ListParams::default() };
+        for secret in client.list::<Value>(SECRETS, stored::NAMESPACE, &kubeconfigs).await?.items.iter().filter(is_older) {
+            let record: Value = stored::decode(KUBECONFIG, secret).context("the record of a kubeconfig is damaged")?;
+            found.push([KUBECONFIG.to_owned(), record["user"].as_str().unwrap_or_default().to_owned()]);
+        }
+        // A node that did not join with a token takes no part in the rotation.
+        let joined = records::list::<NodeRecord>(&client).await?;
+        for node in client.list::<Value>(NODES, "", &ListParams::default()).await?.items {
+            if joined.iter().all(|record| record.name != meta::name(&node)) {
+                found.push(["node".to_owned(), meta::name(&node).to_owned()]);
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Whether a pod has not finished and mounts a ServiceAccount token.
+fn uses_token(pod: &Value) -> bool {
+    let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
+    let mut sources = volumes.filter_map(|volume| volume["projected"]["sources"].as_array()).flatten();
+    !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
+        && sources.any(|source| source["serviceAccountToken"].is_object())
+}
