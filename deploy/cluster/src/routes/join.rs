@@ -139,7 +139,8 @@ impl Routes {
             let remaining = Duration::try_from(earliest.duration_since(Timestamp::now())).unwrap_or_default();
             tokio::time::sleep(remaining.min(CUTOFF_WAIT_MAX)).await;
         }
-        let certificate = validity.issue(&self.node_ca, &certificates::node_leaf(&user, &node.addresses), &node.public_key);
+        let node_ca = self.node_ca().map_err(unavailable)?;
+        let certificate = validity.issue(&node_ca, &certificates::node_leaf(&user, &node.addresses), &node.public_key);
         (record.address, record.expires, record.rotation) = (node.addresses[0], Some(validity.not_after), rotation.clone());
         Ok(Issued { certificate: certificate.map_err(denied)?, rotation })
     }

@@ -39,28 +39,30 @@ pub(super) const PUBLIC_PATHS: [&str; 3] = [protocol::INFO, protocol::JOIN, prot
 
 pub(super) struct Routes {
     running: Arc<Running>,
-    /// The certificate that clients trust.
-    ca: String,
-    node_ca: Authority,
     failures: Mutex<RateLimit>,
 }
 
 impl Routes {
-    pub(super) fn new(running: Arc<Running>) -> Result<Self> {
-        let (ca, node_ca) = (running.server.ca_certificate()?, Authority::read(&running.server.options.pki(), keys::NODE_CA)?);
-        Ok(Self { running, ca, node_ca, failures: Mutex::default() })
+    pub(super) fn new(running: Arc<Running>) -> Self {
+        Self { running, failures: Mutex::default() }
     }
 
-    fn info(&self) -> Info {
+    /// Reads the node CA for each use, because a rotation replaces it.
+    fn node_ca(&self) -> Result<Authority> {
+        let _guard = self.running.server.lock_keys()?;
+        Authority::read(&self.running.server.options.pki(), keys::NODE_CA)
+    }
+
+    fn info(&self) -> Result<Info> {
         let voters = of_store(&self.running).into_iter().filter(|member| !member.is_learner);
-        Info {
-            ca: self.ca.clone(),
+        Ok(Info {
+            ca: self.running.server.ca_certificate()?,
             time: Timestamp::now(),
             epoch: self.running.server.state.get().epoch,
             servers: voters.map(|member| member.peer.ip()).collect(),
             rotation: self.running.rotation.lock().clone(),
             ca_step: self.running.ca_step.lock().clone(),
-        }
+        })
     }
 
     async fn status(&self) -> ServerStatus {
@@ -104,7 +106,7 @@ impl Routes {
         match (call.info.method.as_str(), path, member) {
             // After a restore, an expelled agent may have a certificate that is not revoked. A 401 makes it join again.
             ("GET", protocol::INFO, _) if self.is_from_expelled_node(call) => Err(Status::unauthorized()),
-            ("GET", protocol::INFO, _) => encode(self.info()),
+            ("GET", protocol::INFO, _) => encode(self.info().map_err(unavailable)?),
             ("POST", protocol::JOIN, _) => encode(self.rate_limited(call, self.join(from_header(call)?)).await?),
             ("POST", protocol::RENEW, _) => encode(self.rate_limited(call, self.renew(from_header(call)?)).await?),
             ("GET", protocol::STATUS, _) => encode(self.status().await),

@@ -117,7 +117,8 @@ impl Enrolled {
     }
 
     fn sign_after(&self, revocations: &Revocations) -> Result<()> {
-        let (state, pki) = (self.state.get(), self.options.pki());
+        let (_guard, state, pki) = (self.lock_keys()?, self.state.get(), self.options.pki());
+        let serving_ca = keys::serving_ca(&pki)?;
         let validity = Validity::starting(Timestamp::now(), self.options.certificate_lifetime)?;
         let (ca, node_ca) = (Authority::read(&pki, keys::CA)?, Authority::read(&pki, keys::NODE_CA)?);
         write_atomically(&pki.join(CLIENT_CAS), [ca.certificate(), node_ca.certificate()].concat().as_bytes(), PUBLIC)?;
@@ -132,7 +133,7 @@ impl Enrolled {
         let leaves = [
             (
                 API_SERVER,
-                &ca,
+                &serving_ca,
                 Leaf { common_name: "kube-apiserver", organizations: &[], dns_names: &dns_names, addresses: &addresses },
             ),
             (KUBELET_CLIENT, &ca, master("kube-apiserver-kubelet-client")),

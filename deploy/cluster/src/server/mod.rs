@@ -243,7 +243,7 @@ impl Enrolled {
             problems: Mutex::default(),
         });
         Box::pin(tasks::revocations::load(&running)).await?;
-        api.handle().add_routes(Arc::new(Routes::new(Arc::clone(&running))?));
+        api.handle().add_routes(Arc::new(Routes::new(Arc::clone(&running))));
 
         // Each task runs until `cancel` fires. If a task returns earlier, the server stops.
         let mut parts: JoinSet<Result<()>> = JoinSet::new();
