@@ -118,7 +118,7 @@ async fn restore_server(
 
 /// Derives the epoch from the clock. The backup's epoch plus one may be in use, if the cluster was reset or restored since.
 fn next_epoch(of_backup: u64, now: Timestamp) -> u64 {
-    u64::try_from(now.as_millisecond()).unwrap_or_default().max(of_backup + 1)
+    u64::try_from(now.as_millisecond()).unwrap_or_default().max(of_backup.saturating_add(1))
 }
 
 /// Whether `directory` holds nothing but [`LEFTOVERS`] and `except`.
@@ -165,4 +165,14 @@ fn restore_store(snapshot: &Path, directory: &Path, name: &str, peer: SocketAddr
 fn move_into(path: &Path, directory: &Path) -> Result<()> {
     let moved = fs::rename(path, directory.join(path.file_name().unwrap_or_default()));
     moved.and_then(|()| File::open(directory)?.sync_all()).with_context(|| format!("move {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn epoch_of_a_backup_does_not_wrap_around() {
+        assert_eq!([7, u64::MAX].map(|epoch| next_epoch(epoch, Timestamp::UNIX_EPOCH)), [8, u64::MAX]);
+    }
 }
