@@ -21,7 +21,7 @@ pub const SERVING_CA: &str = "serving-ca";
 pub const AUTHORITIES: [(&str, &str); 4] =
     [(CA, "kubernetes"), (NODE_CA, "kontiki-nodes"), (STORE_CA, "kontiki-store"), (FRONT_PROXY_CA, "front-proxy-ca")];
 /// Further keys that verify ServiceAccount tokens.
-pub const SERVICE_ACCOUNT_PUBLIC: &str = "service-account.pub";
+pub const SERVICE_ACCOUNT_PUBLIC: &str = "service-account.rotation.pub";
 /// The hashes with which tokens pinned the cluster's earlier CAs, one per line.
 pub const FORMER_PINS: &str = "former-pins";
 pub const SERVICE_ACCOUNT_KEY: &str = "service-account.key";

@@ -21,7 +21,7 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::config::{ClientTls, Server, ServerTls, client_tls, member_tls};
-use super::monitor::{Half, Monitor};
+use super::monitor::Monitor;
 use super::{ClientFiles, TlsError, TlsFiles};
 use crate::address::{Address, EndpointUrl};
 use crate::socket::{Accepted, Listener};
@@ -125,20 +125,17 @@ impl Connected for Connection {
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<std::io::Result<()>> {
-        let Self { io, monitor, .. } = &mut *self;
-        monitor.poll(Half::Read, context, |context| Pin::new(io).poll_read(context, buffer))
+        Pin::new(&mut self.io).poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
-        let Self { io, monitor, .. } = &mut *self;
-        monitor.poll(Half::Write, context, |context| Pin::new(io).poll_write(context, bytes))
+        Pin::new(&mut self.io).poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        let Self { io, monitor, .. } = &mut *self;
-        monitor.poll(Half::Write, context, |context| Pin::new(io).poll_flush(context))
+        Pin::new(&mut self.io).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
@@ -150,8 +147,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         slices: &[std::io::IoSlice<'_>],
     ) -> Poll<std::io::Result<usize>> {
-        let Self { io, monitor, .. } = &mut *self;
-        monitor.poll(Half::Write, context, |context| Pin::new(io).poll_write_vectored(context, slices))
+        Pin::new(&mut self.io).poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -287,10 +283,10 @@ async fn accept_tls<S: Io + 'static>(stream: S, address: Option<IpAddr>, tls: Se
         super::names::SubjectAltNames::of(certificate).may_come_from(address).await?;
     }
     let peer = shown.and_then(super::names::common_name).map(Arc::from);
-    let monitor = Monitor::start(tls, used, stream.get_ref().1.peer_certificates(), |server, leaf, others, time| {
+    let (io, monitor) = Monitor::start(tls, used, stream.into(), |server, leaf, others, time| {
         server.verifier.as_ref().is_none_or(|verifier| verifier.verify_client_cert(leaf, others, time).is_ok())
     });
-    Ok(Connection { io: Box::new(stream), peer, monitor })
+    Ok(Connection { io, peer, monitor })
 }
 
 /// Opens connections to peers.
@@ -424,8 +420,8 @@ async fn open(uri: Uri, target: Target, connector: Connector) -> std::io::Result
     let name = ServerName::try_from(host).map_err(std::io::Error::other)?;
     let used = tls.now();
     let stream = TlsConnector::from(used.config.clone()).connect(name.clone(), stream).await?;
-    let monitor = Monitor::start(tls, used, stream.get_ref().1.peer_certificates(), move |client, leaf, others, time| {
+    let (io, monitor) = Monitor::start(tls, used, stream.into(), move |client, leaf, others, time| {
         client.verifier.verify_server_cert(leaf, others, &name, &[], time).is_ok()
     });
-    Ok(Connection { io: Box::new(stream), peer: None, monitor })
+    Ok(Connection { io, peer: None, monitor })
 }

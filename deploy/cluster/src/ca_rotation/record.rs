@@ -58,8 +58,9 @@ impl Record {
         self.public.get("ca.crt").cloned().unwrap_or_default()
     }
 
-    /// Generates the new keys and seals them to `recipients`, which are public keys by member ID.
-    pub fn generate_keys(&mut self, recipients: &BTreeMap<u64, String>) -> Result<()> {
+    /// Generates the new keys and seals them to `recipients`, which are public keys by member ID. Without `has_node_ca`, as in
+    /// a local cluster, the cluster CA also signs the nodes.
+    pub fn generate_keys(&mut self, recipients: &BTreeMap<u64, String>, has_node_ca: bool) -> Result<()> {
         let (key, public_key) = kontiki_pki::service_account_key()?;
         let mut private = Files::from([(keys::SERVICE_ACCOUNT_KEY.to_owned(), key)]);
         self.public.insert(keys::SERVICE_ACCOUNT_PUBLIC.to_owned(), public_key);
@@ -68,6 +69,10 @@ impl Record {
             let ca = Authority::generate(&format!("{common_name}-{}", self.id))?;
             self.public.insert(format!("{name}.crt"), ca.certificate().to_owned());
             private.insert(format!("{name}.key"), ca.key().to_owned());
+        }
+        if !has_node_ca {
+            self.public.insert("node-ca.crt".to_owned(), self.ca());
+            private.insert("node-ca.key".to_owned(), private["ca.key"].clone());
         }
         for (member, recipient) in recipients {
             self.envelopes.insert(*member, Envelope::seal(recipient, serde_json::to_vec(&private)?)?);

@@ -47,11 +47,6 @@ pub async fn status(running: &Running) -> Result<CaRotation, Status> {
 pub async fn start(running: &Running) -> Result<CaRotation, Status> {
     let stored = storage::read(&running.store).await.map_err(unavailable)?;
     if stored.active().is_none() {
-        // Only `kontiki up` uses one CA for both purposes.
-        let node_ca = kontiki_node::files::read_text(&running.server.options.pki().join("node-ca.crt")).map_err(unavailable)?;
-        if node_ca == running.server.ca_certificate().map_err(unavailable)? {
-            return Err(conflict("the CAs of a local cluster belong to its host and cannot be rotated; create a new cluster"));
-        }
         record::check_upgraded(&participants(running, true).await.map_err(unavailable)?).map_err(conflict)?;
         let keys = encryption::storage::read(&running.store).await.map_err(unavailable)?;
         if keys.record.as_ref().is_none_or(|record| record.step == RotationStep::Done) {

@@ -169,7 +169,8 @@ async fn advance(running: &Running, version: i64, record: &Record) -> Result<Vec
     if record.stage == Stage::Preparing {
         let recipients: BTreeMap<u64, String> =
             machines.into_iter().filter_map(|machine| Some((machine.member?, machine.report?.public_key))).collect();
-        next.generate_keys(&recipients)?;
+        let node_ca = kontiki_node::files::read_text(&running.server.options.pki().join("node-ca.crt"))?;
+        next.generate_keys(&recipients, node_ca != running.server.ca_certificate()?)?;
     }
     // Joins are refused throughout, and from here on no old credential can create another token.
     if record.stage == Stage::Dropping {

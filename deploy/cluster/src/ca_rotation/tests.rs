@@ -69,7 +69,7 @@ fn servers<const N: usize>() -> [Server; N] {
 fn begin(servers: &[&Server]) -> Record {
     let mut record = Record::begin(0).next(NOW);
     let recipients: BTreeMap<u64, String> = servers.iter().map(|server| (server.id, server.key(&record).public_key())).collect();
-    record.generate_keys(&recipients).unwrap();
+    record.generate_keys(&recipients, true).unwrap();
     record
 }
 
