@@ -229,7 +229,7 @@ impl Enrolled {
         encryption::catch_up(&self, &store).await;
         // Do not apply the fence to an operator-supplied configuration, whose keys may have the same names as fenced keys.
         let kv = if manages_encryption { encryption::fence::around(store.clone()) } else { Arc::new(store.clone()) };
-        let api = member.start_api(kv, &cancel).await?;
+        let api = Box::pin(member.start_api(kv, &cancel)).await?;
         let running = Arc::new(Running {
             client: client::in_process_admin(api.handle()),
             api: api.handle().clone(),

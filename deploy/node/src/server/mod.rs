@@ -62,7 +62,7 @@ pub struct Credentials {
 pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
     let member = prepare(options)?.start_store().await?;
     let kv = Arc::new(member.store.clone());
-    let api = member.start_api(kv, &cancel).await?;
+    let api = Box::pin(member.start_api(kv, &cancel)).await?;
     if api.serve(&cancel).await? == Exit::Removed {
         tracing::warn!("this member was permanently removed from the store; shutting down");
     }
