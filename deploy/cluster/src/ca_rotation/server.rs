@@ -12,7 +12,6 @@ use kontiki_api::{object::meta, resources::NODES};
 use kontiki_client::ListParams;
 use kontiki_host::files::remove_if_exists;
 use kontiki_node::sleep_with_jitter;
-use kontiki_store::kv::Kv;
 use serde_json::Value;
 use tokio::time::Instant;
 

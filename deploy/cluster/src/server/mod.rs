@@ -224,7 +224,7 @@ impl Enrolled {
         let prepared = server::prepare(options)?;
         agent.as_ref().map_or(Ok(()), |agent| agent::check(&agent.options))?;
         let backups = tasks::backups::Backups::new(&self)?;
-        let Some(member) = membership::start(&self, prepared, &cancel).await? else { return Ok(()) };
+        let Some(member) = Box::pin(membership::start(&self, prepared, &cancel)).await? else { return Ok(()) };
         let store = member.store.clone();
         encryption::catch_up(&self, &store).await;
         // Do not apply the fence to an operator-supplied configuration, whose keys may have the same names as fenced keys.
