@@ -10,6 +10,7 @@ mod endpoint;
 mod features;
 mod images;
 mod monitor;
+mod oom;
 mod pod_cache;
 mod service;
 mod streaming;

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tonic::{Code, Status};
 
-use super::{Cri, REQUEST_TIMEOUT, api, failed};
+use super::{Cri, REQUEST_TIMEOUT, api, failed, oom};
 use crate::{
     key_locks::KeyLocks,
     runtime::{Container, ContainerState, ContainerUser, RuntimeError, Sandbox, SandboxState},
@@ -228,7 +228,9 @@ impl Cri {
             }
             let call = client.container_status(api::ContainerStatusRequest { container_id: listed.id.clone() });
             let response = self.call_if_exists("get the container's status", REQUEST_TIMEOUT, call).await?;
-            pod.containers.extend(response.and_then(|response| response.status).map(|status| container_of(listed, status)));
+            if let Some(status) = response.and_then(|response| response.status) {
+                pod.containers.push(oom::with_corrected_reason(container_of(listed, status)).await);
+            }
         }
         Ok(pod)
     }
