@@ -63,7 +63,7 @@ const STREAMS_MAX: u32 = 1000;
 /// HTTP/2 connection window, as in kube-apiserver. The unread bodies of queued requests must not block executing requests.
 const WAITING_BYTES_MAX: u32 = 25 << 20;
 /// How long a connection outlives its client's identity, so that running requests, such as the revocation itself, can finish.
-const WITHDRAWAL_GRACE: Duration = Duration::from_secs(1);
+const WITHDRAWAL_GRACE: Duration = Duration::from_millis(500);
 /// Replaces the identity of a client whose certificate was revoked, or whose CA was removed, after the handshake.
 static UNTRUSTED: Peer = Peer { user: None, is_front_proxy: false, is_untrusted: true, ends: None };
 

@@ -3,6 +3,7 @@
 mod ca_rotation;
 mod controllers;
 mod hardening;
+mod local_rotation;
 mod nodes;
 mod users;
 
@@ -10,6 +11,7 @@ use kontiki_chaos_tests::suites::{Case, Test};
 
 const TESTS: &[(&str, Test)] = &[
     ("rotated_cas_lock_out_a_removed_server", ca_rotation::rotation),
+    ("volumes_and_backups_survive_a_local_rotation", local_rotation::rotation),
     ("a_hardened_cluster_restricts_pods_and_hides_its_files", hardening::hardened_cluster),
     ("controllers_write_under_identities_that_users_cannot_assume", controllers::identities),
     ("a_deleted_node_is_out_until_it_has_a_new_token", nodes::expulsion),

@@ -113,5 +113,6 @@ fn restore(arguments: Restore) -> Result<()> {
         begin.cluster_id,
         options.data_dir.display()
     ))?;
+    eprintln!("Access that was revoked after the snapshot was taken works again: repeat those revocations.");
     Ok(())
 }

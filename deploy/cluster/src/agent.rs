@@ -59,6 +59,16 @@ pub struct Options {
     pub requested: Requested,
 }
 
+impl Options {
+    /// Names only the state file, because the data directory also holds the node's volumes.
+    fn rejoin_hint(&self) -> String {
+        format!(
+            "to join again and keep its volumes, stop the agent, delete {} and start it with a new token",
+            self.data_dir.join("node.json").display()
+        )
+    }
+}
+
 /// The part of [`agent::Options`] that comes from the cluster.
 pub struct Identity {
     /// Name of the node.
@@ -138,7 +148,11 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
         Some(state) => {
             state.check_name(options.name.as_deref())?;
             state.settings.check(&options.requested)?;
-            options.join.check_same_cluster(&files::read_text(&pki.join("ca.crt"))?, &options.data_dir)?;
+            options.join.check_same_cluster(
+                &files::read_text(&pki.join("ca.crt"))?,
+                &options.data_dir,
+                &options.rejoin_hint(),
+            )?;
             state
         }
         None => join(&options, &pki, machine::name(options.name.as_deref())?, &addresses).await?,
@@ -268,6 +282,9 @@ impl Enrolled {
             };
             // Log at debug level only, because the kubelet already reports an unreachable API server.
             let polled = poll.await.inspect_err(|error| tracing::debug!("cannot update the list of servers: {error:#}"));
+            if polled.as_ref().is_err_and(|error| format!("{error:#}").contains("UnknownIssuer")) {
+                tracing::warn!("this machine does not trust the servers' CA; {}", self.options.rejoin_hint());
+            }
             if self.state.get().epoch > 0 && (polled.is_err() || self.needs_join_url.load(Ordering::Relaxed)) {
                 self.needs_join_url.store(self.check_join_url(&rotation).await.unwrap_or(false), Ordering::Relaxed);
             }

@@ -105,14 +105,13 @@ pub(super) enum CallError {
 
 impl Join {
     /// Fails if the token does not pin `ca`, the CA that this machine stores in `directory`, or one of its predecessors.
-    pub(super) fn check_same_cluster(&self, ca: &str, directory: &std::path::Path) -> Result<()> {
+    pub(super) fn check_same_cluster(&self, ca: &str, directory: &std::path::Path, remedy: &str) -> Result<()> {
         ensure!(
             self.token
                 .as_ref()
                 .ok()
                 .is_none_or(|token| token.pins(ca) || crate::ca_rotation::files::was_pinned(directory, token)),
-            "this machine belongs to another cluster than the token's; to leave that cluster, delete {}",
-            directory.display()
+            "this machine belongs to another cluster than the token's, or has missed a rotation of its CAs; {remedy}"
         );
         Ok(())
     }

@@ -113,6 +113,9 @@ fn provision_node(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<
         let settings = kubelet::render(&spec.extras(&node.name).kubelet, &manifests)?;
         write_atomically(&kubelet_config, settings.as_bytes(), PUBLIC)?;
     }
+    if node.role == crate::spec::Role::Agent {
+        kontiki_cluster::ca_rotation::repair_agent_trust(&join::state_directory(paths, node), keys.cluster.certificate())?;
+    }
     let identity = match spec.formation {
         Formation::Explicit => explicit::provision(paths, spec, node, keys)?,
         Formation::Join => joined::provision(paths, spec, node, entry, keys)?,

@@ -7,7 +7,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use kontiki_cluster::backup::{Location, RestoreOptions, Restored, restore_isolated};
+use kontiki_cluster::{
+    backup::{Location, RestoreOptions, Restored, restore_isolated, secret},
+    ca_rotation::is_same_cluster,
+};
 use kontiki_host::files::{PUBLIC, SECRET, remove_if_exists, write_atomically};
 use kontiki_node::files::read_text;
 
@@ -100,16 +103,22 @@ impl Target {
             ca == read_text(&keys.join("node-ca.crt"))?,
             "this is not the backup of a local cluster; restore it without --local"
         );
+        let of_servers = self.servers.iter().map(|server| join::state_directory(paths, server).join("pki"));
         ensure!(
-            read_text(&paths.pki().join("ca.crt")).ok().is_none_or(|own| own == ca),
-            "this is the backup of another cluster than {}, or from before its CAs were rotated; restore it under a new name",
+            !paths.pki().join("ca.crt").exists()
+                || marker(paths).exists()
+                || of_servers.chain([paths.pki()]).any(|own| is_same_cluster(&own, &keys)),
+            "this is the backup of another cluster than {}; restore it under a new name",
             paths.name()
         );
         write_atomically(&marker(paths), b"", PUBLIC)?;
         let previous = salvage::new_directory(paths, "before-restore");
         for server in &self.servers {
             let (state, kept) = (join::state_directory(paths, server), previous.join(&server.name));
-            let secret = fs::read(state.join("backup-secret"));
+            let secrets = secret::files(&state)?
+                .into_iter()
+                .map(|path| Ok((kontiki_node::files::read(&path)?, path)))
+                .collect::<Result<Vec<_>>>()?;
             salvage::move_into(&state, &kept)?;
             salvage::move_into(&paths.store(&server.name), &kept)?;
             remove_if_exists(&paths.token(&server.name))?;
@@ -118,8 +127,8 @@ impl Target {
                     salvage::move_into(&staging.join(name), &paths.node(&server.name))?;
                 }
             }
-            // The server's existing backups stay in place and need this secret.
-            secret.map_or(Ok(()), |secret| write_atomically(&state.join("backup-secret"), &secret, SECRET))?;
+            // The server's existing backups stay in place and need these secrets.
+            secrets.iter().try_for_each(|(secret, path)| write_atomically(path, secret, SECRET))?;
         }
         salvage::move_into(&paths.pki(), &previous)?;
         copy_keys(&join::state_directory(paths, self.server()).join("pki"), &paths.pki())?;

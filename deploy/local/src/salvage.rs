@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context, Result};
 use jiff::Timestamp;
 use kontiki_api::node_volume::NodeVolume;
+use kontiki_cluster::backup::secret;
 use kontiki_host::files::{SECRET, write_atomically};
 
 use crate::paths::Paths;
@@ -74,12 +75,13 @@ pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Resu
 pub(super) fn backups(paths: &Paths, node: &str) -> Result<Option<PathBuf>> {
     let (kept, mut backups) = (paths.kept_backups(), entries(&paths.node(node).join("backups"))?);
     backups.retain(|entry| entry.path().extension().is_some_and(|extension| extension == "backup"));
+    // There are none if the server uses `--backup-secret-file`.
+    let secrets = secret::files(&paths.node(node).join("server"))?;
     for backup in &backups {
         create_private(&kept)?;
         let copy = kept.join(backup.file_name());
-        // The secret file does not exist if the server uses `--backup-secret-file`.
-        if let Ok(secret) = fs::read(paths.node(node).join("server/backup-secret")) {
-            write_atomically(&copy.with_extension("secret"), &secret, SECRET)?;
+        if let Some(secret) = secrets.iter().find(|secret| secrets.len() == 1 || secret::decrypts(secret, &backup.path())) {
+            write_atomically(&copy.with_extension("secret"), &kontiki_node::files::read(secret)?, SECRET)?;
         }
         let copied = fs::copy(backup.path(), &copy).and_then(|_| fs::File::open(&copy)?.sync_all());
         copied.with_context(|| format!("write {}", copy.display()))?;

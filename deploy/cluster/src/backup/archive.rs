@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context, Result};
 use flate2::{Compression, read::MultiGzDecoder, write::GzEncoder};
 use jiff::Timestamp;
+use kontiki_api::revocation::Revocations;
 use serde::{Deserialize, Serialize};
 
 use super::encryption::{Decryptor, Encryptor};
@@ -28,6 +29,9 @@ pub struct Manifest {
     pub epoch: u64,
     /// From [`crate::keys::export`].
     pub keys: String,
+    /// A copy of the snapshot's revocations, which the server needs before its store has started.
+    #[serde(default)]
+    pub revocations: Revocations,
 }
 
 /// Writes a backup to `target`. Blocks.

@@ -95,7 +95,9 @@ async fn write(running: &Arc<Running>, main: &tokio::runtime::Handle, name: Name
     server.generate_backup_secret()?;
     let secret = secret::read(&server.backup_secret_file())?;
     let state = server.state.get();
-    let manifest = Manifest { time: name.time, settings: state.settings, servers: state.servers, epoch: state.epoch, keys };
+    let revocations = running.api.server().revocations.borrow().clone();
+    let manifest =
+        Manifest { time: name.time, settings: state.settings, servers: state.servers, epoch: state.epoch, keys, revocations };
     archive::pack(&manifest, &snapshot, &secret, &packed).with_context(|| format!("write {}", packed.display()))?;
     server.options.backups.location.put(&name, &packed).await?;
     Ok(Stored { name, bytes: packed.metadata()?.len() })

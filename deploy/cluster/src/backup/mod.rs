@@ -12,7 +12,7 @@ mod name;
 mod restore;
 mod s3;
 pub(super) mod schedule;
-pub(super) mod secret;
+pub mod secret;
 mod status;
 
 use std::{num::NonZeroUsize, path::PathBuf, time::Duration};

@@ -12,6 +12,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
+use kontiki_api::revocation;
+use kontiki_host::files::{SECRET, write_atomically};
 use kontiki_node::files::read_text;
 
 use super::{
@@ -109,6 +111,7 @@ async fn restore_server(
     // whereas with only the keys it would create an empty cluster.
     restore_store(&snapshot, &store, &name, (address, options.store_peer_port).into())?;
     move_into(&pki, &directory)?;
+    write_atomically(&directory.join(revocation::FILE), &serde_json::to_vec(&manifest.revocations)?, SECRET)?;
     let (url, vip) = (protocol::url(address, manifest.settings.api_port), manifest.settings.vip);
     let mut state = State::new(name.clone(), vec![address], manifest.settings, Phase::Member);
     (state.servers, state.epoch) = (vec![address], next_epoch(manifest.epoch, Timestamp::now()));

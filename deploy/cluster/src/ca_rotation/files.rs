@@ -36,10 +36,33 @@ fn append(list: &str, entry: &str) -> String {
     if list.contains(entry) { list.to_owned() } else { format!("{list}{separator}{entry}") }
 }
 
-/// Whether `token` pins a CA that this machine's cluster had before a rotation.
+/// The pins of the current CA and of its predecessors.
+fn lineage(pki: &Path) -> Vec<String> {
+    let former = read_text(&pki.join(keys::FORMER_PINS)).unwrap_or_default();
+    let current = read_text(&pki.join("ca.crt")).and_then(|ca| token::pin_of(&ca));
+    former.lines().map(str::to_owned).chain(current).collect()
+}
+
+/// Whether `token` pins a CA that this machine's cluster has, or had before a rotation.
 pub fn was_pinned(directory: &Path, token: &Token) -> bool {
-    let pins = read_text(&directory.join("pki").join(keys::FORMER_PINS)).unwrap_or_default();
-    pins.lines().any(|pin| pin == token.pin())
+    lineage(&directory.join("pki")).contains(&token.pin())
+}
+
+/// Whether two `pki` directories belong to one cluster, whatever rotations separate them.
+#[must_use]
+pub fn is_same_cluster(pki: &Path, other: &Path) -> bool {
+    let pins = lineage(pki);
+    lineage(other).iter().any(|pin| pins.contains(pin))
+}
+
+/// Installs the cluster's CA bundle in the state directory of an agent that does not trust the signing CA, because it missed a
+/// rotation or the cluster was restored. The agent then renews its certificate.
+pub fn repair_agent_trust(directory: &Path, bundle: &str) -> Result<()> {
+    let path = directory.join("pki/ca.crt");
+    if !path.exists() || read_text(&path)?.contains(keys::first_certificate(bundle)) {
+        return Ok(());
+    }
+    write_atomically(&path, bundle.as_bytes(), keys::mode("ca.crt"))
 }
 
 /// The changes to the bundles that `public` names. In a CA's bundle, the first certificate is the one that signs.

@@ -21,6 +21,8 @@ mod tests;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+pub use self::files::{is_same_cluster, repair_agent_trust};
+
 /// The refusal of an operation that has to wait for the end of a rotation.
 pub(crate) const IN_PROGRESS: &str = "a rotation of the CAs is in progress; finish it with `kontiki cert rotate-ca`";
 

@@ -8,7 +8,6 @@ use http::Method;
 use jiff::Timestamp;
 use kontiki_api::{
     object::meta,
-    records as stored,
     resources::{NODES, PODS, SECRETS},
 };
 use kontiki_client::{Client, ListParams};
@@ -18,15 +17,13 @@ use tokio::time::Instant;
 
 use super::{
     ADMIN_KUBECONFIG, Cluster, NodeRecord, POLL_INTERVAL,
+    kubeconfigs::users_of_old_cas,
     secrets::{CONTINUES, POLL_DEADLINE},
 };
 use crate::{
     ca_rotation::{CaRotation, IN_PROGRESS, Stage},
     protocol, records,
 };
-
-/// The kind of the records of [`Cluster::create_kubeconfig`].
-const KUBECONFIG: &str = "kubeconfig";
 
 async fn request(client: &Client, method: Method, query: &str) -> Result<CaRotation> {
     match client.request(method, format!("{}{query}", protocol::CA_ROTATION), "", Bytes::new()).await {
@@ -113,12 +110,8 @@ impl Cluster {
                 found.push([kind.to_owned(), format!("{}/{}", meta::namespace(object), meta::name(object))]);
             }
         }
-        let kubeconfigs =
-            ListParams { field_selector: format!("type={}", stored::secret_type(KUBECONFIG)), ..ListParams::default() };
-        for secret in client.list::<Value>(SECRETS, stored::NAMESPACE, &kubeconfigs).await?.items.iter().filter(is_older) {
-            let record: Value = stored::decode(KUBECONFIG, secret).context("the record of a kubeconfig is damaged")?;
-            found.push([KUBECONFIG.to_owned(), record["user"].as_str().unwrap_or_default().to_owned()]);
-        }
+        let info = serde_json::from_slice(&client.request(Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await?)?;
+        found.extend(users_of_old_cas(&client, &info).await?.into_iter().map(|user| ["kubeconfig".to_owned(), user]));
         // A node that did not join with a token takes no part in the rotation.
         let joined = records::list::<NodeRecord>(&client).await?;
         for node in client.list::<Value>(NODES, "", &ListParams::default()).await?.items {

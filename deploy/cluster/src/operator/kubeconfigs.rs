@@ -1,13 +1,17 @@
 //! Lists and revokes users' kubeconfigs. Each has a record, because its CertificateSigningRequest is deleted after an hour.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result, bail};
 use http::Method;
 use jiff::Timestamp;
 use kontiki_api::revocation::{PATH, Revocation, key};
+use kontiki_client::Client;
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
 use crate::{
+    protocol::Info,
     records::{self, Record},
     revocation::{ADMIN_USER, RevocationRecord, RevokeRequest, Revoked},
 };
@@ -20,6 +24,18 @@ struct KubeconfigRecord {
     groups: Vec<String>,
     not_before: Timestamp,
     expires: Timestamp,
+    /// PEM.
+    certificate: String,
+}
+
+impl KubeconfigRecord {
+    /// The position of the certificate's issuer in a bundle of CAs.
+    fn issuer(&self, bundle: &str) -> Option<usize> {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(self.certificate.as_bytes()).ok()?;
+        let certificate = pem.parse_x509().ok()?;
+        let mut cas = x509_parser::pem::Pem::iter_from_buffer(bundle.as_bytes()).map_while(Result::ok);
+        cas.position(|ca| ca.parse_x509().is_ok_and(|ca| certificate.verify_signature(Some(ca.public_key())).is_ok()))
+    }
 }
 
 impl Record for KubeconfigRecord {
@@ -46,8 +62,14 @@ impl Cluster {
         let validity = pem.parse_x509().ok().context("the certificate is malformed")?.validity().clone();
         let not_before = Timestamp::from_second(validity.not_before.timestamp())?;
         let expires = Timestamp::from_second(validity.not_after.timestamp())?;
-        let record =
-            KubeconfigRecord { id: key(certificate), user: user.to_owned(), groups: groups.to_vec(), not_before, expires };
+        let record = KubeconfigRecord {
+            id: key(certificate),
+            user: user.to_owned(),
+            groups: groups.to_vec(),
+            not_before,
+            expires,
+            certificate: certificate.to_owned(),
+        };
         records::put(&self.client, &record, None).await?;
         // `not_before` is by the cluster's clock. The next call repeats a failed cleanup.
         for old in records::list::<KubeconfigRecord>(&self.client).await.unwrap_or_default() {
@@ -58,11 +80,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// The admin kubeconfig, the recorded kubeconfigs that have not expired, and the revoked users.
+    /// The admin kubeconfig, the recorded kubeconfigs that have neither expired nor lost their CA, and the revoked users.
     pub async fn kubeconfigs(&self) -> Result<Vec<Kubeconfig>> {
-        let now = self.info().await?.time;
-        let revocations = records::list::<RevocationRecord>(&self.client).await?.into_iter().map(|record| record.revocation);
-        Ok(listing(records::list(&self.client).await?, revocations.collect(), now))
+        let info = self.info().await?;
+        list(&self.client, info.time, |record| record.issuer(&info.ca).is_some()).await
     }
 
     /// Revokes all certificates that were issued to `user` until now.
@@ -76,6 +97,17 @@ impl Cluster {
             response => Ok(serde_json::from_slice(&response?)?),
         }
     }
+}
+
+async fn list(client: &Client, now: Timestamp, filter: impl Fn(&KubeconfigRecord) -> bool) -> Result<Vec<Kubeconfig>> {
+    let revocations = records::list::<RevocationRecord>(client).await?.into_iter().map(|record| record.revocation);
+    Ok(listing(records::list(client).await?.into_iter().filter(filter).collect(), revocations.collect(), now))
+}
+
+/// The users with a working kubeconfig from one of the CAs that a rotation is about to remove.
+pub(super) async fn users_of_old_cas(client: &Client, info: &Info) -> Result<BTreeSet<String>> {
+    let rows = list(client, info.time, |record| record.issuer(&info.ca).is_some_and(|position| position > 0)).await?;
+    Ok(rows.into_iter().filter(|row| row.expires.is_some() && row.revoked.is_none()).map(|row| row.user).collect())
 }
 
 fn listing(issued: Vec<KubeconfigRecord>, revocations: Vec<Revocation>, now: Timestamp) -> Vec<Kubeconfig> {

@@ -83,7 +83,8 @@ fn restart(options: &Options, mut state: State) -> Result<State> {
     state.check_name(options.name.as_deref())?;
     state.settings.check(&options.requested)?;
     if let Some(join) = &options.join {
-        join.check_same_cluster(&read_text(&options.pki().join("ca.crt"))?, &options.directory())?;
+        let remedy = format!("to join again, move {} away", options.directory().display());
+        join.check_same_cluster(&read_text(&options.pki().join("ca.crt"))?, &options.directory(), &remedy)?;
     }
     if let Some(address) = options.addresses.first() {
         ensure!(
