@@ -40,6 +40,8 @@ async fn run(caches: &Caches, authorizer: &Authorizer) {
     let resource = |(group, plural): &(&str, &str)| -> Option<&'static Resource> { registry::find(group, "v1", plural) };
     let followed: Vec<_> = WATCHED.iter().filter_map(|path| caches.of(resource(path)?)).collect();
     let mut windows: Option<Vec<Window>> = None;
+    // The caches may have been filled before this task started.
+    revision.mark_changed();
     while revision.changed().await.is_ok() {
         let reached = *revision.borrow_and_update();
         if reached == 0 {

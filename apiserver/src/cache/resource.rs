@@ -78,6 +78,7 @@ pub enum WindowError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
     next: u64,
+    generation: u64,
 }
 
 #[derive(Default)]
@@ -88,6 +89,8 @@ struct State {
     events: VecDeque<Arc<Event>>,
     /// Sequence number of the first event in `events`.
     first: u64,
+    /// Incremented when objects change without an event, which invalidates every [`Window`].
+    generation: u64,
     bytes: usize,
     /// Every event after this revision is in the window.
     since: i64,
@@ -204,6 +207,7 @@ impl ResourceCache {
     /// Clears the window. Watchers must read events up to `revision` from the store's history.
     fn lose_window(&self, state: &mut State, revision: i64) {
         state.first += state.events.len() as u64;
+        state.generation += 1;
         state.events.clear();
         state.bytes = 0;
         state.since = revision;
@@ -406,7 +410,7 @@ impl ResourceCache {
     #[must_use]
     pub fn snapshot_and_window(&self) -> (Snapshot, Window) {
         let state = self.state.read();
-        (state.objects.clone(), Window { next: state.first + state.events.len() as u64 })
+        (state.objects.clone(), Window { next: state.first + state.events.len() as u64, generation: state.generation })
     }
 
     /// The window position of the first event after `revision`.
@@ -416,13 +420,14 @@ impl ResourceCache {
             return Err(WindowError::TooOld);
         }
         let passed = state.events.partition_point(|event| event.revision <= revision);
-        Ok(Window { next: state.first + passed as u64 })
+        Ok(Window { next: state.first + passed as u64, generation: state.generation })
     }
 
     /// Reads up to `limit` events and advances `window` past them.
     pub fn read(&self, window: &mut Window, limit: usize) -> Result<Vec<Arc<Event>>, WindowError> {
         let state = self.state.read();
-        let Some(skip) = window.next.checked_sub(state.first) else { return Err(WindowError::TooOld) };
+        let skip = window.next.checked_sub(state.first).filter(|_| window.generation == state.generation);
+        let skip = skip.ok_or(WindowError::TooOld)?;
         let events: Vec<_> = state.events.iter().skip(usize::try_from(skip).unwrap_or(usize::MAX)).take(limit).cloned().collect();
         window.next += events.len() as u64;
         Ok(events)

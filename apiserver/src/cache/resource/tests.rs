@@ -158,3 +158,12 @@ fn event_batch_never_splits_a_revision() {
     assert_eq!(slow.take(2).unwrap().iter().map(|event| event.revision).collect::<Vec<_>>(), [5, 5, 5]);
     assert_eq!(taken(&slow), [6]);
 }
+
+#[test]
+fn window_position_is_invalid_after_a_relist() {
+    let cache = cache();
+    put(&cache, "x", 1);
+    let (_, mut window) = cache.snapshot_and_window();
+    cache.reset(Vec::new(), BTreeMap::new(), 5);
+    assert_eq!(cache.read(&mut window, 1).unwrap_err(), WindowError::TooOld);
+}
