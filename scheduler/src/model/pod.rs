@@ -84,6 +84,8 @@ pub struct PodSpec {
     /// Empty until the pod is bound.
     pub node_name: String,
     pub scheduler_name: String,
+    /// The PodGroup that `schedulingGroup` names.
+    pub group: Option<String>,
     /// Higher values are scheduled first.
     pub priority: i64,
     /// Whether `preemptionPolicy` is `Never`.
@@ -241,6 +243,7 @@ fn parse(spec: &Value, metadata: &Meta) -> PodSpec {
     PodSpec {
         node_name: text("nodeName"),
         scheduler_name: text("schedulerName"),
+        group: spec["schedulingGroup"]["podGroupName"].as_str().map(str::to_owned),
         priority: spec["priority"].as_i64().unwrap_or(0),
         never_preempts: spec["preemptionPolicy"] == "Never",
         gated: list("schedulingGates").next().is_some(),
