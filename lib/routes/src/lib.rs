@@ -1,0 +1,258 @@
+//! The routing table of the built-in ingress. Ingress and Gateway API objects both compile to it.
+//!
+//! # From the controller to the nodes
+//!
+//! The table is the union of its [`Shard`]s, one for each Ingress, Gateway, HTTPRoute or GRPCRoute. A shard is a cluster record of
+//! the kind [`RECORD_KIND`]: JSON in the key `record` of a Secret in `kube-system`. A node may list and watch the Secrets there with
+//! exactly [`FIELD_SELECTOR`]; a server without ingress support responds with 403. Each shard is replaced atomically, and shards
+//! arrive in any order. While no shard has a listener, no data plane runs. Agents resolve Services to endpoints themselves.
+//!
+//! # From the nodes to the controller
+//!
+//! An agent reports what it serves in [`PORTS_ANNOTATION`] and [`ADDRESS_ANNOTATION`]. The objects' statuses derive from them.
+//!
+//! # Matching
+//!
+//! Of the routes that match a request's port, host, path, method, headers and query, the one with the least
+//! [`Route::precedence`] handles it. If there is none, the response is 404. Of the certificates that match a connection's port and
+//! server name, the one with the least `(Host::precedence, Source)` is presented. The controller has already checked all grants.
+
+use std::cmp::Reverse;
+
+use serde::{Deserialize, Serialize};
+
+pub const RECORD_KIND: &str = "routes";
+pub const SECRET_TYPE: &str = "kontiki.io/routes";
+pub const FIELD_SELECTOR: &str = "type=kontiki.io/routes";
+
+/// Node annotation: the listener ports that the node serves, such as `80,443`. Absent while it serves none.
+pub const PORTS_ANNOTATION: &str = "kontiki.io/ingress-ports";
+/// Optional Node annotation: the IP address or DNS name at which clients reach those ports, such as `localhost` in a local cluster.
+/// The default is the Node's external address, or else its internal one.
+pub const ADDRESS_ANNOTATION: &str = "kontiki.io/ingress-address";
+
+/// The port of Ingresses without TLS. No listener on it has TLS.
+pub const HTTP_PORT: u16 = 80;
+/// The port of Ingresses with TLS. Every listener on it has TLS.
+pub const HTTPS_PORT: u16 = 443;
+/// The `size_limit` of the `regex` crate within which every pattern in the table compiles.
+pub const REGEX_SIZE_LIMIT: usize = 1 << 20;
+
+/// One object's part of the table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Shard {
+    pub source: Source,
+    pub listeners: Vec<Listener>,
+    pub certificates: Vec<Certificate>,
+    pub routes: Vec<Route>,
+}
+
+/// The object that a shard was compiled from. The lesser one is older, and wins a conflict.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Source {
+    /// Creation time in Unix seconds.
+    pub created: i64,
+    pub namespace: String,
+    pub name: String,
+    pub kind: String,
+}
+
+/// A port to serve. Many shards may name it; if they disagree about `tls` during a change, TLS wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Listener {
+    pub port: u16,
+    pub tls: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificate {
+    pub port: u16,
+    /// The server names to present it for. [`Host::Any`] includes connections without one.
+    pub hosts: Vec<Host>,
+    /// PEM, the leaf first.
+    pub chain: String,
+    /// PEM. rustls accepts it, and it matches the leaf.
+    pub key: String,
+}
+
+impl std::fmt::Debug for Certificate {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Certificate").field("port", &self.port).field("hosts", &self.hosts).finish_non_exhaustive()
+    }
+}
+
+/// A pattern for a lowercase host name without a port. The wildcards hold the domain: `example.com` for `*.example.com`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Host {
+    Exact(String),
+    /// Exactly one more label, as in an Ingress.
+    OneLabel(String),
+    /// One or more labels, as in Gateway API.
+    Subdomains(String),
+    #[default]
+    Any,
+}
+
+impl Host {
+    #[must_use]
+    pub fn matches(&self, name: &str) -> bool {
+        let labels = |domain: &str| name.strip_suffix(domain)?.strip_suffix('.').filter(|labels| !labels.is_empty());
+        match self {
+            Self::Exact(exact) => name == exact,
+            Self::OneLabel(domain) => labels(domain).is_some_and(|labels| !labels.contains('.')),
+            Self::Subdomains(domain) => labels(domain).is_some(),
+            Self::Any => true,
+        }
+    }
+
+    /// Sorts exact names first, and then wildcards from the longest to the shortest.
+    #[must_use]
+    pub fn precedence(&self) -> Reverse<usize> {
+        Reverse(match self {
+            Self::Exact(_) => usize::MAX,
+            Self::OneLabel(domain) | Self::Subdomains(domain) => domain.len(),
+            Self::Any => 0,
+        })
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Route {
+    pub port: u16,
+    pub host: Host,
+    pub path: Path,
+    pub method: Option<String>,
+    /// Lowercase names with exact values, all required.
+    pub headers: Vec<(String, String)>,
+    /// Names with exact, decoded values, all required. Only the first value of a repeated parameter counts.
+    pub query: Vec<(String, String)>,
+    /// CIDRs. If there are any, other clients get 403.
+    pub allowed_sources: Vec<String>,
+    pub request_headers: HeaderChanges,
+    pub response_headers: HeaderChanges,
+    pub action: Action,
+}
+
+impl Route {
+    /// Sort key, with the source of the route's shard. Among equal routes, the first in the shard wins.
+    #[must_use]
+    pub fn precedence<'a>(&self, source: &'a Source) -> impl Ord + use<'a> {
+        let path = match &self.path {
+            Path::Exact(_) => usize::MAX,
+            Path::Prefix(prefix) => prefix.len(),
+            Path::Regex { length, .. } => *length,
+            Path::Fallback => 0,
+        };
+        (self.host.precedence(), Reverse((path, self.method.is_some(), self.headers.len(), self.query.len())), source)
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Path {
+    Exact(String),
+    /// Whole segments: `/a` matches `/a`, `/a/` and `/a/b`, but not `/ab`. Only `/` ends with a slash.
+    Prefix(String),
+    /// A pattern for the `regex` crate, with its anchors and flags. It ranks like a prefix of `length` bytes.
+    Regex {
+        pattern: String,
+        length: usize,
+    },
+    /// Every path that no other route of the same host pattern matches.
+    #[default]
+    Fallback,
+}
+
+/// Valid header names, in lowercase, and values. Applied in the order of the fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HeaderChanges {
+    pub remove: Vec<String>,
+    pub set: Vec<(String, String)>,
+    pub add: Vec<(String, String)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Action {
+    Forward(Forward),
+    Redirect(Redirect),
+    /// Responds with this status code. For a gRPC request, a 5xx code means `UNAVAILABLE`.
+    Respond(u16),
+}
+
+impl Default for Action {
+    fn default() -> Self {
+        Self::Respond(500)
+    }
+}
+
+/// A limit that is `None` has the data plane's default, and one that is 0 is off.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Forward {
+    /// Never empty.
+    pub backends: Vec<Backend>,
+    /// Replaces the `Host` header.
+    pub host: Option<String>,
+    pub path: Option<Rewrite>,
+    /// A larger request body gets 413.
+    pub max_body_bytes: Option<u64>,
+    pub connect_timeout_ms: Option<u64>,
+    /// Between two reads from the backend.
+    pub read_timeout_ms: Option<u64>,
+    /// Between two writes to the backend.
+    pub send_timeout_ms: Option<u64>,
+    /// For the whole request.
+    pub request_timeout_ms: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backend {
+    /// Relative share of the requests; never 0.
+    pub weight: u32,
+    /// `None` for an invalid reference, whose share is treated as `Action::Respond(500)`. A Service without endpoints gives 503.
+    pub service: Option<ServicePort>,
+    pub protocol: Protocol,
+}
+
+/// A TCP port of a Service, which may be headless but is not of the type `ExternalName`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ServicePort {
+    pub namespace: String,
+    pub name: String,
+    pub port: u16,
+    /// The port's name in the Service and its EndpointSlices; may be empty.
+    pub port_name: String,
+}
+
+/// The protocol towards a backend. As in ingress-nginx, the backend's certificate is not verified.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Protocol {
+    #[default]
+    Http1,
+    Http1Tls,
+    Http2,
+    Http2Tls,
+}
+
+/// A new path. The request's query is kept.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Rewrite {
+    Full(String),
+    /// Replaces the segments that [`Path::Prefix`] matched. It does not end with a slash and may be empty; an empty result is `/`.
+    Prefix(String),
+    /// The whole path, for `regex::Captures::expand` with the groups of [`Path::Regex`]. A result without a leading slash gets one.
+    Template(String),
+}
+
+/// A part that is `None` is the request's, except that a `scheme` without a `port` means the scheme's default port.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Redirect {
+    pub status: u16,
+    pub scheme: Option<String>,
+    pub host: Option<String>,
+    pub port: Option<u16>,
+    pub path: Option<Rewrite>,
+}
