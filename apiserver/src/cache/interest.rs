@@ -36,6 +36,8 @@ pub enum Interest {
     Field(usize, String),
     /// Objects with a given label. Holds the fingerprint of the namespace (empty for all), label key and label value.
     Label(u64),
+    /// All Nodes, but only the changes of their `routing` view.
+    Routing,
 }
 
 impl Interest {
@@ -64,6 +66,7 @@ impl Interest {
         let Some(object) = new.or(old) else { return false };
         match self {
             Self::Everything => true,
+            Self::Routing => change.affects_routing(),
             Self::Namespace(prefix) => object.key.starts_with(prefix.as_str()),
             Self::Object(key) => *object.key == **key,
             Self::Field(index, value) => {
@@ -191,6 +194,9 @@ impl Interests {
             }
         };
         tell(&Interest::Everything);
+        if watchers.contains_key(&Interest::Routing) && change.affects_routing() {
+            tell(&Interest::Routing);
+        }
         tell(&Interest::Namespace(namespace_prefix(object).to_owned()));
         tell(&Interest::Object(object.key.to_string()));
         if self.labels.load(Ordering::Relaxed) > 0 {

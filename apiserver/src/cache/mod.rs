@@ -18,6 +18,7 @@ mod object;
 mod pagination;
 mod policy_pod;
 mod resource;
+mod routing_node;
 mod snapshot;
 mod versions;
 

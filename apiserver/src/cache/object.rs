@@ -17,7 +17,7 @@ use kontiki_api::{
 };
 use parking_lot::Mutex;
 
-use super::{policy_pod::PolicyPod, versions::Versions};
+use super::{policy_pod::PolicyPod, routing_node::RoutingNode, versions::Versions};
 use crate::encryption::Encryption;
 
 /// A cache entry. There may be hundreds of thousands, so it avoids duplicating data held in its bytes or its key.
@@ -47,6 +47,7 @@ struct Forms {
     partial: OnceLock<Option<Bytes>>,
     uid: OnceLock<Box<str>>,
     policy_pod: OnceLock<Option<Arc<PolicyPod>>>,
+    routing_node: OnceLock<Box<RoutingNode>>,
     /// The most recently rendered table row.
     row: Mutex<Option<Arc<Row>>>,
     versions: Versions,
@@ -96,6 +97,12 @@ impl CachedObject {
     #[must_use]
     pub fn policy_pod(&self) -> Option<&Arc<PolicyPod>> {
         self.forms().policy_pod.get_or_init(|| PolicyPod::of(self).map(Arc::new)).as_ref()
+    }
+
+    /// The `routing` view of a Node, shared by all agents that receive it.
+    #[must_use]
+    pub fn routing_node(&self) -> &RoutingNode {
+        self.forms().routing_node.get_or_init(|| Box::new(RoutingNode::of(self)))
     }
 
     /// The object's table row, cached until it becomes stale.

@@ -1,10 +1,12 @@
 //! The `get` and `list` handlers.
 
+use std::sync::Arc;
+
 use http::{Response, StatusCode};
 use kontiki_api::{
     field::FieldError,
     registry::Resource,
-    resources::{JOBS, PODS, RESOURCE_SLICES},
+    resources::{JOBS, NODES, PODS, RESOURCE_SLICES},
     selector::{FieldSelector, FieldTerm, LabelSelector},
     status::Status,
 };
@@ -37,8 +39,16 @@ pub async fn get(server: &ApiServer, call: &Call, resource: &'static Resource) -
 
 pub async fn list(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
-    let page = server.storage.list(resource, &options(resource, &call.info)?).await?;
+    let mut page = server.storage.list(resource, &options(resource, &call.info)?).await?;
+    if is_routing_view(resource, &call.info) {
+        page.objects = page.objects.iter().map(|node| Arc::clone(&node.routing_node().object)).collect();
+    }
     encode::list(resource, &page, &accepted, encode::include_object(&call.info)?)
+}
+
+/// Whether a list or watch requests `nodes?view=routing`. Any other view yields whole objects, which contain every view.
+pub fn is_routing_view(resource: &Resource, info: &RequestInfo) -> bool {
+    resource.key == NODES && info.parameter("view") == "routing"
 }
 
 /// Parses a `resourceVersion` parameter; 0 if it is empty.

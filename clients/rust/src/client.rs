@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::{
     error::Error,
     metrics,
-    params::{DeleteOptions, List, ListParams, Patch},
+    params::{DeleteOptions, List, ListParams, Patch, push},
     retry,
     transport::{ControllerName, ResponseBody, Transport},
     watch::{WatchParams, WatchStream},
@@ -36,13 +36,14 @@ pub struct Client {
     transport: Arc<dyn Transport>,
     user_agent: Arc<str>,
     controller: Option<ControllerName>,
+    view: &'static str,
 }
 
 impl Client {
     /// Creates a client that sends `user_agent` as its `User-Agent` header.
     #[must_use]
     pub fn new(transport: Arc<dyn Transport>, user_agent: &str) -> Self {
-        Self { transport, user_agent: user_agent.into(), controller: None }
+        Self { transport, user_agent: user_agent.into(), controller: None, view: "" }
     }
 
     /// Returns a copy of this client whose requests carry a [`ControllerName`]. It shares the transport, and with it the fencing
@@ -50,6 +51,13 @@ impl Client {
     #[must_use]
     pub fn for_controller(&self, name: &'static str) -> Self {
         Self { controller: Some(ControllerName(name)), ..self.clone() }
+    }
+
+    /// Returns a copy of this client whose lists and watches request a reduced view, such as `routing` of Nodes. A server that
+    /// lacks the view returns whole objects.
+    #[must_use]
+    pub fn with_view(&self, view: &'static str) -> Self {
+        Self { view, ..self.clone() }
     }
 
     /// Returns a copy of this client with its transport wrapped by `transport`.
@@ -86,7 +94,7 @@ impl Client {
         namespace: &str,
         params: &ListParams,
     ) -> Result<List<T>, Error> {
-        let path = with_query(collection_of(key, namespace)?, &params.query());
+        let path = with_query(collection_of(key, namespace)?, params.query(), self.view);
         self.decoded(Method::GET, path, "", Bytes::new()).await
     }
 
@@ -181,7 +189,7 @@ impl Client {
 
     /// Starts a watch. The stream does not resume; see [`crate::list_watch`] for that.
     pub async fn watch(&self, key: ResourceKey, namespace: &str, params: &WatchParams) -> Result<WatchStream, Error> {
-        let path = with_query(collection_of(key, namespace)?, &params.query());
+        let path = with_query(collection_of(key, namespace)?, params.query(), self.view);
         let response = self.send(Method::GET, &path, "", Bytes::new()).await?;
         if !response.status().is_success() {
             return Err(failure(&path, response).await);
@@ -276,10 +284,11 @@ fn path_of(key: ResourceKey, namespace: &str, name: &str) -> Result<String, Erro
     Ok(format!("{}/{}", collection_of(key, namespace)?, segment_of(key, name)?))
 }
 
-fn with_query(mut path: String, query: &str) -> String {
+fn with_query(mut path: String, mut query: String, view: &str) -> String {
+    push(&mut query, "view", view);
     if !query.is_empty() {
         path.push('?');
-        path.push_str(query);
+        path.push_str(&query);
     }
     path
 }

@@ -370,3 +370,37 @@ async fn per_user_watch_limit_returns_429_without_affecting_other_users() {
     assert_eq!(other.event().await, event("ADDED", "b"));
     drop(open);
 }
+
+#[tokio::test]
+async fn routing_view_reports_only_changes_that_affect_routes() {
+    let handle = testing::server().await;
+    post(&handle, "/api/v1/nodes", &json!({"metadata": {"name": "a", "labels": {"l": "1"}}})).await;
+    let list = get(&handle, "/api/v1/nodes?view=routing").await.json();
+    assert_eq!((names(&list), list["items"][0]["metadata"].get("labels")), (vec!["a"], None));
+    let path = format!("/api/v1/nodes?view=routing&watch=true&resourceVersion={}", version(&list));
+    let live = watch_all(&handle, &path, "application/json").await;
+    let selecting = watch_all(&handle, &format!("{path}&labelSelector=l"), "application/json").await;
+    let ready = |at: &str| json!({"status": {"conditions": [{"type": "Ready", "status": "True", "lastHeartbeatTime": at}]}});
+    let mut expected = Vec::new();
+    for (part, patch, is_reported) in [
+        ("/status", ready("2026-01-01T00:00:00Z"), true),
+        ("/status", ready("2026-01-01T00:05:00Z"), false),
+        ("", json!({"metadata": {"labels": {"l": "2"}, "annotations": {"other": "1"}}}), false),
+        ("", json!({"spec": {"podCIDR": "10.0.0.0/24", "podCIDRs": ["10.0.0.0/24"]}}), true),
+        ("/status", json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}), true),
+        ("", json!({"metadata": {"annotations": {"kontiki.io/pod-network": "{}"}}}), true),
+    ] {
+        let media = ("content-type", "application/merge-patch+json");
+        let node = testing::send(&handle, Method::PATCH, &format!("/api/v1/nodes/a{part}"), &[media], patch.to_string()).await;
+        expected.extend(is_reported.then(|| version(&node.json())));
+    }
+    testing::send(&handle, Method::DELETE, "/api/v1/nodes/a", &[], "").await;
+    for mut watcher in [live, selecting] {
+        for revision in &expected {
+            assert_eq!(version(&watcher.next().await.unwrap()["object"]), *revision);
+        }
+        let last = watcher.next().await.unwrap();
+        assert_eq!(last["type"], "DELETED");
+        assert_eq!(last["object"]["metadata"]["annotations"], json!({"kontiki.io/pod-network": "{}"}));
+    }
+}

@@ -27,7 +27,7 @@ use self::{
     frames::Frames,
     options::{Options, Start},
 };
-use super::encode;
+use super::{encode, read};
 use crate::{
     cache::{CachedObject, Change, Event, Interest, ResourceCache, Subscription},
     grpc::EventWriter,
@@ -54,6 +54,7 @@ struct Watch {
     interest: Interest,
     labels: LabelSelector,
     fields: FieldSelector,
+    is_routing_view: bool,
     frames: Frames,
     bookmarks: bool,
     deadline: Instant,
@@ -78,12 +79,20 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     let (sender, receiver) = mpsc::channel(WATCH_QUEUE);
     let namespace = info.namespace_of(resource);
     let grpc = call.grpc.filter(|_| accepted.form == Form::Object).map(EventWriter::new);
+    let is_routing_view = read::is_routing_view(resource, info);
+    // A change outside the view can move a node into or out of a selection.
+    let interest = if is_routing_view && info.parameter("labelSelector").is_empty() && options.fields.terms.is_empty() {
+        Interest::Routing
+    } else {
+        Interest::of(resource, namespace, &options.labels, &options.fields)
+    };
     let watch = Watch {
         storage: server.storage.clone(),
         cache: Arc::clone(&cache),
         resource,
         prefix: keys::collection(resource, namespace),
-        interest: Interest::of(resource, namespace, &options.labels, &options.fields),
+        interest,
+        is_routing_view,
         labels: options.labels,
         fields: options.fields,
         frames: Frames::new(resource, accepted.clone(), encode::include_object(info)?, grpc.clone()),
@@ -183,7 +192,8 @@ impl Watch {
                 let objects = self.selected_state(some.to_vec()).await?;
                 self.frames.expect(objects.len());
                 for object in objects {
-                    self.frames.state("ADDED", &object);
+                    let object = self.view(&object);
+                    self.frames.state("ADDED", object);
                     self.send_if_full().await?;
                 }
             }
@@ -293,6 +303,7 @@ impl Watch {
         };
         let (event_type, object) = match (now.filter(selected), before.filter(selected)) {
             (Some(object), None) => ("ADDED", object),
+            (Some(_), Some(_)) if self.is_routing_view && !event.change.affects_routing() => return Ok(()),
             (Some(object), Some(_)) => ("MODIFIED", object),
             // An object that stops matching is reported as deleted, with its previous state.
             (None, Some(before)) => ("DELETED", before),
@@ -300,12 +311,16 @@ impl Watch {
         };
         let is_served = converted.is_some() || self.resource.strategy.custom().is_none();
         let served = if is_served { None } else { Some(self.served(object).await?) };
-        let object = served.as_ref().unwrap_or(object);
+        let object = self.view(served.as_ref().unwrap_or(object));
         match event_type {
             "DELETED" => self.frames.deletion(event, object),
             _ => self.frames.state(event_type, object),
         }
         self.send_if_full().await
+    }
+
+    fn view<'a>(&self, object: &'a CachedObject) -> &'a CachedObject {
+        if self.is_routing_view { object.routing_node().object.as_ref() } else { object }
     }
 
     /// Whether the field selector uses custom resource fields. Their paths can differ by version, so objects are converted before

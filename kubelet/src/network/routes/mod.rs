@@ -146,7 +146,7 @@ impl Router {
             ReflectorOptions { namespace: namespace.to_owned(), field_selector: format!("metadata.name={name}"), ..all.clone() };
         let file = |name| self.options.checkpoints.join(name);
         let nodes = Reflector::<Node>::start_with_checkpoint(
-            client.clone(),
+            client.with_view("routing"),
             NODES,
             all,
             file("nodes.json"),

@@ -29,7 +29,7 @@ pub struct Announcement {
     pub echo: bool,
 }
 
-/// The fields of a Node that routing depends on.
+/// The fields of a Node that routing depends on. The API server's `routing` view must contain them all.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Node {
