@@ -1,11 +1,14 @@
 //! The canonical encoding of objects, and the splice that turns stored bytes into served bytes without parsing them.
 
+use std::sync::Arc;
+
+use arrayvec::ArrayVec;
 use bytes::Bytes;
 use serde::{Serialize, de::IgnoredAny};
 use serde_json::{Map, Serializer, Value};
 use thiserror::Error;
 
-use super::{Parts, depth::Depth, meta};
+use super::{Parts, Section, SectionName, Templates, depth::Depth, meta, sections::Sections, split::split};
 use crate::status::Status;
 
 const KIND: &[u8] = b"{\"kind\":\"";
@@ -30,16 +33,22 @@ pub enum ObjectError {
 ///
 /// Clones share the bytes. Two stored offsets allow slicing out a list item (without kind and apiVersion) and changing the
 /// resource version with a single copy.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Encoded {
-    /// The object's JSON, with a trailing newline for terminal output.
-    bytes: Bytes,
+    json: Json,
     /// Offset of `"metadata"`.
     metadata: u32,
     /// Offset of the resource version, which is `digits` bytes long.
     version: u32,
     digits: u8,
     resource_version: i64,
+}
+
+#[derive(Clone, Debug)]
+enum Json {
+    /// With a trailing newline for terminal output.
+    Whole(Bytes),
+    Split(Arc<Sections>),
 }
 
 /// Encodes an object for storage: kind, apiVersion and metadata first, and no resource version.
@@ -181,7 +190,7 @@ impl Encoded {
         bytes.extend_from_slice(&stored[cut..]);
         bytes.push(b'\n');
         Self {
-            bytes: bytes.into(),
+            json: Json::Whole(bytes.into()),
             metadata: offset as u32 + 1,
             version: version as u32,
             digits: text.len() as u8,
@@ -189,42 +198,99 @@ impl Encoded {
         }
     }
 
+    /// The same object in shared sections, which is how the watch cache holds pods and Events. `previous` is its last version.
+    /// `None` if the JSON is invalid or not as the server writes it.
+    pub fn split(&self, templates: &mut Templates, previous: Option<&Self>) -> Option<Self> {
+        let version = self.version as usize..self.version as usize + usize::from(self.digits);
+        let sections = split(&self.bytes(), version, templates, previous.and_then(Self::sections))?;
+        Some(Self { json: Json::Split(Arc::new(sections)), ..*self })
+    }
+
+    fn sections(&self) -> Option<&Sections> {
+        if let Json::Split(sections) = &self.json { Some(sections) } else { None }
+    }
+
+    /// `None` if the object lacks the section or is not [split](Self::split).
+    #[must_use]
+    pub fn section(&self, name: SectionName) -> Option<&Section> {
+        self.sections()?.named[name as usize].as_ref()
+    }
+
+    /// Whether a section is known to be equal in both objects.
+    #[must_use]
+    pub fn shares(&self, other: &Self, name: SectionName) -> bool {
+        self.section(name).is_some_and(|section| other.section(name) == Some(section))
+    }
+
+    /// Like [`Self::line`], but the other sections of a split object are empty (`{}` or `[]`), which saves parsing them.
+    #[must_use]
+    pub fn json_of(&self, wanted: &[SectionName]) -> Bytes {
+        match &self.json {
+            Json::Whole(line) => line.clone(),
+            Json::Split(sections) => {
+                let mut line = Vec::with_capacity(self.len() + 1);
+                sections.write(&mut line, self.resource_version, wanted);
+                line.push(b'\n');
+                line.into()
+            }
+        }
+    }
+
+    /// Appends [`Self::bytes`] without allocating them.
+    pub fn write_to(&self, out: &mut Vec<u8>) {
+        match &self.json {
+            Json::Whole(line) => out.extend_from_slice(&line[..self.len()]),
+            Json::Split(sections) => sections.write(out, self.resource_version, &SectionName::ALL),
+        }
+    }
+
     /// The object with a trailing newline, as GET returns it.
     #[must_use]
     pub fn line(&self) -> Bytes {
-        self.bytes.clone()
+        self.json_of(&SectionName::ALL)
+    }
+
+    fn slice_from(&self, start: usize) -> Bytes {
+        match &self.json {
+            Json::Whole(line) => line.slice(start..self.len()),
+            Json::Split(_) => self.line().slice(start..self.len()),
+        }
     }
 
     /// The object without the trailing newline, as embedded in a watch event.
     #[must_use]
     pub fn bytes(&self) -> Bytes {
-        self.bytes.slice(..self.len())
+        self.slice_from(0)
     }
 
     /// The object as a LIST item, without kind, apiVersion and the opening `{`.
     #[must_use]
     pub fn item_tail(&self) -> Bytes {
-        self.bytes.slice(self.metadata as usize..self.len())
+        self.slice_from(self.metadata as usize)
     }
 
     /// The stored form, without the resource version.
     #[must_use]
     pub fn stored(&self) -> Bytes {
-        self.around_version().concat().into()
+        self.around_version(&self.line()).concat().into()
     }
 
-    fn around_version(&self) -> [&[u8]; 2] {
+    fn around_version<'a>(&self, line: &'a [u8]) -> [&'a [u8]; 2] {
         let end = self.version as usize + usize::from(self.digits) + 1;
-        let after = &self.bytes[end..self.len()];
-        [&self.bytes[..self.version as usize - VERSION.len()], after.strip_prefix(b",").unwrap_or(after)]
+        let after = &line[end..self.len()];
+        [&line[..self.version as usize - VERSION.len()], after.strip_prefix(b",").unwrap_or(after)]
     }
 
     /// Returns a copy with another resource version, as needed for a deletion.
     #[must_use]
     pub fn with_resource_version(&self, resource_version: i64) -> Self {
         let (start, text) = (self.version as usize, resource_version.to_string());
-        let bytes = [&self.bytes[..start], text.as_bytes(), &self.bytes[start + usize::from(self.digits)..]].concat().into();
-        Self { bytes, digits: text.len() as u8, resource_version, ..*self }
+        let end = start + usize::from(self.digits);
+        let json = match &self.json {
+            Json::Whole(line) => Json::Whole([&line[..start], text.as_bytes(), &line[end..]].concat().into()),
+            Json::Split(_) => self.json.clone(),
+        };
+        Self { json, digits: text.len() as u8, resource_version, ..*self }
     }
 
     /// The store revision at which this object was written.
@@ -237,13 +303,14 @@ impl Encoded {
     #[must_use]
     pub fn value(&self) -> Value {
         // The bytes were valid when they were stored, so null indicates corruption.
-        str::from_utf8(&self.bytes).ok().and_then(|text| serde_json::from_str(text).ok()).unwrap_or(Value::Null)
+        str::from_utf8(&self.line()).ok().and_then(|text| serde_json::from_str(text).ok()).unwrap_or(Value::Null)
     }
 
     /// Decodes only the selected fields. Returns null on failure.
     #[must_use]
     pub fn parts(&self, parts: Parts<'_>) -> Value {
-        parts.decode(&self.bytes).unwrap_or(Value::Null)
+        let wanted: ArrayVec<SectionName, 4> = SectionName::ALL.into_iter().filter(|name| parts.reads(*name)).collect();
+        parts.decode(&self.json_of(&wanted)).unwrap_or(Value::Null)
     }
 
     /// Decodes everything except `managedFields`, whose many small maps are expensive to allocate. For read-only callers.
@@ -257,9 +324,10 @@ impl Encoded {
     pub fn metadata(&self) -> Bytes {
         // Exclude the leading comma and the opening brace of `METADATA`.
         let start = self.metadata as usize + METADATA.len() - 2;
-        let mut values = serde_json::Deserializer::from_slice(&self.bytes[start..]).into_iter::<IgnoredAny>();
+        let line = self.json_of(&[SectionName::Metadata, SectionName::ManagedFields]);
+        let mut values = serde_json::Deserializer::from_slice(&line[start..]).into_iter::<IgnoredAny>();
         match values.next() {
-            Some(Ok(_)) => self.bytes.slice(start..start + values.byte_offset()),
+            Some(Ok(_)) => line.slice(start..start + values.byte_offset()),
             _ => Bytes::from_static(b"{}"),
         }
     }
@@ -267,7 +335,8 @@ impl Encoded {
     /// Whether `stored` equals this object's stored form.
     #[must_use]
     pub fn is_stored_as(&self, stored: &[u8]) -> bool {
-        let [before, after] = self.around_version();
+        let line = self.line();
+        let [before, after] = self.around_version(&line);
         stored.strip_prefix(before) == Some(after)
     }
 
@@ -275,7 +344,11 @@ impl Encoded {
     #[must_use]
     pub fn api_version(&self) -> &str {
         // `apiVersion` is the last string before the metadata.
-        let head = self.bytes.get(..self.metadata as usize).unwrap_or_default();
+        let start: &[u8] = match &self.json {
+            Json::Whole(line) => line,
+            Json::Split(sections) => &sections.root.template.text,
+        };
+        let head = start.get(..self.metadata as usize).unwrap_or_default();
         let text = head.rsplit(|byte| *byte == b'"').nth(1).unwrap_or_default();
         std::str::from_utf8(text).unwrap_or_default()
     }
@@ -289,13 +362,16 @@ impl Encoded {
     /// Size in bytes, excluding the trailing newline.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.bytes.len().saturating_sub(1)
+        match &self.json {
+            Json::Whole(line) => line.len().saturating_sub(1),
+            Json::Split(sections) => sections.len + usize::from(self.digits),
+        }
     }
 
     /// Never true; an object has at least its metadata.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.bytes.is_empty()
+        self.len() == 0
     }
 }
 
@@ -333,7 +409,7 @@ pub fn list_chunks<'a>(
     );
     let items = items.enumerate().flat_map(move |(index, item)| {
         let open: &[u8] = if index == 0 { b"{" } else { b",{" };
-        [Bytes::from_static(open), if with_kind { item.bytes.slice(1..item.len()) } else { item.item_tail() }]
+        [Bytes::from_static(open), if with_kind { item.slice_from(1) } else { item.item_tail() }]
     });
     std::iter::once(Bytes::from(head)).chain(items).chain(std::iter::once(Bytes::from_static(b"]}\n")))
 }
@@ -370,7 +446,7 @@ mod tests {
             expected["metadata"]["resourceVersion"] = "1234".into();
             assert_eq!(again.value(), expected);
             let deleted = encoded.with_resource_version(1234);
-            assert_eq!(deleted, again);
+            assert_eq!(deleted.line(), again.line());
             assert!(deleted.is_stored_as(&encoded.stored()) && !deleted.is_stored_as(&encoded.bytes()));
             assert_eq!(serde_json::from_slice::<Value>(&again.metadata()).unwrap(), expected["metadata"]);
             let item: Value = serde_json::from_slice(&[b"{", &again.item_tail()[..]].concat()).unwrap();

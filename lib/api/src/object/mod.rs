@@ -15,6 +15,8 @@ mod header;
 pub mod meta;
 mod parts;
 mod prepare;
+mod sections;
+mod split;
 mod validate;
 
 pub use crate::pointer::{Pointer, field, items, items_mut, keep, text};
@@ -25,5 +27,7 @@ pub use header::{Header, Labels};
 pub(crate) use parts::Name;
 pub use parts::Parts;
 pub use prepare::{before_create, before_update, count_generation, dedup_owners, forget_system_fields};
+pub use sections::{Section, SectionName};
+pub use split::Templates;
 pub(crate) use validate::{STANDARD_FINALIZERS, annotations_fit};
 pub use validate::{validate_generate_name, validate_maps, validate_object_meta, validate_object_meta_update};

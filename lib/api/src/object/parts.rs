@@ -11,7 +11,7 @@ use serde::{
 };
 use serde_json::{Map, Value};
 
-use super::ObjectError;
+use super::{ObjectError, SectionName};
 
 /// Selects the fields to decode. A path is dot-separated, such as `spec.nodeName`, and applies to every item of a list, as in
 /// `spec.containers.name`.
@@ -41,6 +41,20 @@ impl<'a> Parts<'a> {
         let mut parser = serde_json::Deserializer::from_str(str::from_utf8(object).map_err(|error| malformed(&error))?);
         let decoded = Fields { parts: self, within: "" }.deserialize(&mut parser);
         decoded.and_then(|value| parser.end().map(|()| value)).map_err(|error| malformed(&error))
+    }
+
+    /// Whether any field of a section is selected.
+    pub(super) fn reads(self, section: SectionName) -> bool {
+        let selection = match section {
+            SectionName::Metadata => self.wanted("", "metadata"),
+            SectionName::Spec => self.wanted("", "spec"),
+            SectionName::Status => self.wanted("", "status"),
+            SectionName::ManagedFields => match self.wanted("", "metadata") {
+                Selection::Partly(within) => self.wanted(within, "managedFields"),
+                metadata => metadata,
+            },
+        };
+        !matches!(selection, Selection::Nothing)
     }
 
     /// `within` is the path prefix of the enclosing object: empty at the root, otherwise a path with a trailing dot.
