@@ -33,7 +33,7 @@ pub struct Call {
     pub warnings: Warnings,
     /// The deadline; streaming sessions have none.
     pub until: Option<Instant>,
-    /// Set if the request was translated from a gRPC call: the encoding of the objects in the response.
+    /// Set for a gRPC call: the encoding of the objects in the response.
     pub grpc: Option<Encoding>,
 }
 
@@ -41,14 +41,18 @@ impl Call {
     /// A request with a parsed URL and no body.
     #[must_use]
     pub fn new(user: Arc<UserInfo>, info: RequestInfo, mut head: http::request::Parts, peer: Option<IpAddr>) -> Self {
-        let upgrade = Mutex::new(head.extensions.remove());
+        Self { upgrade: Mutex::new(head.extensions.remove()), ..Self::with_headers(user, info, head.headers, peer) }
+    }
+
+    /// A request that cannot upgrade a connection.
+    pub(crate) fn with_headers(user: Arc<UserInfo>, info: RequestInfo, headers: HeaderMap, peer: Option<IpAddr>) -> Self {
         Self {
             user,
             info,
-            headers: head.headers,
+            headers,
             body: Bytes::new(),
             unread_body: Mutex::default(),
-            upgrade,
+            upgrade: Mutex::default(),
             peer,
             entry: None,
             warnings: Warnings::default(),

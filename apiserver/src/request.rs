@@ -51,8 +51,7 @@ impl RequestInfo {
         for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let (name, value) = (decode(&name.replace('+', " ")), decode(&value.replace('+', " ")));
-            info.query.entry(name.clone()).or_insert_with(|| value.clone());
-            info.repeated.push((name, value));
+            info.add_parameter(name, value);
         }
         // Decode before splitting, as backends do, so that the authorized path is the one that is served.
         let path = decode(uri.path());
@@ -81,6 +80,11 @@ impl RequestInfo {
         info.locate(rest);
         info.verb = if watching { "watch".to_owned() } else { info.verb_of(method) };
         info
+    }
+
+    pub(crate) fn add_parameter(&mut self, name: String, value: String) {
+        self.query.entry(name.clone()).or_insert_with(|| value.clone());
+        self.repeated.push((name, value));
     }
 
     fn locate(&mut self, rest: &[&str]) {
@@ -130,7 +134,7 @@ impl RequestInfo {
         self.parameter("resourceVersion") == "0" && self.parameter("continue").is_empty()
     }
 
-    fn verb_of(&self, method: &Method) -> String {
+    pub(crate) fn verb_of(&self, method: &Method) -> String {
         let verb = match (method.as_str(), self.name.is_empty()) {
             // `watch` is ignored here: watching one object requires a field selector on its name.
             ("GET" | "HEAD", false) => "get",

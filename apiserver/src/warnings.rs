@@ -40,6 +40,11 @@ impl Warnings {
         texts.into_iter().for_each(|text| self.add(text));
     }
 
+    /// The warnings, truncated if necessary.
+    pub fn texts(&self) -> Vec<String> {
+        bounded(&self.0.lock().texts).into_iter().map(str::to_owned).collect()
+    }
+
     /// Appends the warnings to the response headers, truncating them if necessary.
     pub fn write(&self, headers: &mut HeaderMap) {
         write(headers, &bounded(&self.0.lock().texts));

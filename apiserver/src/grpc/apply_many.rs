@@ -11,9 +11,9 @@ use kontiki_proto::api::{self as pb, Outcome, apply_many_response};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
+    caller::Caller,
     reply::{self, Reply},
     requests::Requests,
-    rest::Caller,
     status,
     write::Apply,
 };

@@ -5,10 +5,7 @@ use kontiki_api::status::Status;
 use kontiki_proto::api as pb;
 use serde::Deserialize;
 
-use super::{
-    rest::{Caller, RestRequest},
-    status,
-};
+use super::{caller::Caller, operation::Operation, status};
 
 const ACCEPT: HeaderValue = HeaderValue::from_static("application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList");
 
@@ -60,10 +57,10 @@ struct Subresource {
 }
 
 pub(super) async fn discover(caller: &Caller) -> Result<pb::Discovery, Status> {
-    let version = caller.numbered(0).fetch(RestRequest::path("/version")).await?;
+    let version = caller.numbered(0).fetch(Operation::path("/version")).await?;
     let mut resources = Vec::new();
     for (index, path) in [(1, "/api"), (2, "/apis")] {
-        let document = caller.numbered(index).fetch(RestRequest::path(path).header(header::ACCEPT, ACCEPT)).await?;
+        let document = caller.numbered(index).fetch(Operation::path(path).header(header::ACCEPT, ACCEPT)).await?;
         let groups: Groups = serde_json::from_slice(&document).map_err(status::malformed)?;
         for Group { metadata, versions } in groups.items.unwrap_or_default() {
             for Version { version, resources: served } in versions.unwrap_or_default() {

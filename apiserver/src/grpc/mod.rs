@@ -1,20 +1,21 @@
 //! The API over gRPC, on the REST port: `kontiki.api.v1.Resources` and `Pods`, health and reflection.
 //!
-//! Each call is translated to the equivalent REST request ([`rest`]), so both protocols share authorization, admission, flow
+//! Each call becomes an [`operation`] on the request path below HTTP, so both protocols share authorization, admission, flow
 //! control, auditing and metrics. The methods are dispatched here and not by tonic's generated server, which reports oversized
 //! and malformed messages without a Kubernetes Status and buffers messages without a limit per user.
 
 mod apply_many;
+mod caller;
 mod discovery;
 #[doc(hidden)]
 pub mod fuzz;
 mod object;
+mod operation;
 mod pods;
 mod port_forward;
 mod read;
 mod reply;
 mod requests;
-mod rest;
 mod standard;
 mod status;
 mod table;
@@ -36,9 +37,9 @@ use tonic::service::Routes;
 
 use self::{
     apply_many::Credentials,
+    caller::Caller,
     reply::Reply,
     requests::{Buffers, Requests},
-    rest::Caller,
 };
 pub(crate) use self::{apply_many::keep_credentials, status::response as error_response, watch::EventWriter};
 use crate::{

@@ -24,9 +24,10 @@ use tokio_tungstenite::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
+    caller::{self, Caller},
+    operation::Operation,
     reply::{self, Reply},
     requests::Requests,
-    rest::{self, Caller, RestRequest},
     status,
 };
 use crate::response::Body;
@@ -56,7 +57,7 @@ pub(super) fn subresource(namespace: String, subresource: &str) -> Result<pb::Re
 
 pub(super) async fn logs(caller: &Caller, request: pb::LogsRequest) -> Result<Reply, Status> {
     let resource = subresource(request.namespace, "log")?;
-    let rest = RestRequest::stream(Method::GET, &resource, &request.pod)?
+    let operation = Operation::stream(Method::GET, &resource, &request.pod)?
         .parameter("container", &request.container)
         .flag("follow", request.follow)
         .flag("previous", request.previous)
@@ -65,16 +66,16 @@ pub(super) async fn logs(caller: &Caller, request: pb::LogsRequest) -> Result<Re
         .number("sinceSeconds", request.since_seconds)
         .parameter("sinceTime", &request.since_time)
         .number("limitBytes", request.limit_bytes);
-    let body = caller.send(rest).await?.into_body();
+    let body = caller.send(operation).await?.into_body();
     let chunks = futures::stream::try_unfold(body, |mut body| async move {
-        let chunk = rest::next_chunk(&mut body).await?;
+        let chunk = caller::next_chunk(&mut body).await?;
         Ok::<_, Status>(chunk.map(|chunk| (chunk, body)))
     });
     Ok(Reply::until_shutdown(caller.server(), chunks.map_ok(|data| reply::frame(&pb::LogsResponse { data }))))
 }
 
 /// Sends an upgrade request and returns the connection to the kubelet. The audit event completes when the body is dropped.
-pub(super) async fn connect(caller: &Caller, request: RestRequest<'_>) -> Result<(Connection, Body), Status> {
+pub(super) async fn connect(caller: &Caller, request: Operation) -> Result<(Connection, Body), Status> {
     let request = request.header(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     let (mut head, body) = caller.send(request).await?.into_parts();
     let upgrade =
@@ -120,9 +121,9 @@ pub(super) async fn session(caller: &Caller, mut requests: Requests, kind: &'sta
     }
     let resource = subresource(start.namespace, kind)?;
     let key = HeaderValue::try_from(STANDARD.encode(rand::random::<[u8; 16]>()));
-    let rest = RestRequest::stream(Method::POST, &resource, &start.pod)?;
-    let rest = start.command.iter().fold(rest, |rest, word| rest.argument("command", word));
-    let rest = rest
+    let operation = Operation::stream(Method::POST, &resource, &start.pod)?;
+    let operation = start.command.iter().fold(operation, |operation, word| operation.argument("command", word));
+    let operation = operation
         .parameter("container", &start.container)
         .flag("stdin", start.stdin)
         .flag("stdout", true)
@@ -132,7 +133,7 @@ pub(super) async fn session(caller: &Caller, mut requests: Requests, kind: &'sta
         .header(header::SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"))
         .header(header::SEC_WEBSOCKET_KEY, key.map_err(|error| Status::internal_error(error.to_string()))?)
         .header(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("v5.channel.k8s.io"));
-    let (connection, audited) = connect(caller, rest).await?;
+    let (connection, audited) = connect(caller, operation).await?;
     let limit = Some(KUBELET_MESSAGE_BYTES_MAX);
     let config = WebSocketConfig::default().max_frame_size(limit).max_message_size(limit).max_write_buffer_size(16 << 20);
     let (sink, source) = WebSocketStream::from_raw_socket(connection, Role::Client, Some(config)).await.split();

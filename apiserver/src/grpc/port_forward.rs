@@ -10,10 +10,11 @@ use kontiki_proto::api::{self as pb, port_forward_request::Message as Input};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::{
+    caller::Caller,
+    operation::Operation,
     pods::{self, CHUNK_BYTES, KUBELET_MESSAGE_BYTES_MAX, disconnected},
     reply::{self, Reply},
     requests::Requests,
-    rest::{Caller, RestRequest},
 };
 
 const ERROR_STREAM: u32 = 1;
@@ -32,11 +33,11 @@ pub(super) async fn start(caller: &Caller, mut requests: Requests) -> Result<Rep
         return Err(Status::bad_request(format!("invalid port {}: must be between 1 and 65535", start.port)));
     }
     let resource = pods::subresource(start.namespace, "portforward")?;
-    let rest = RestRequest::stream(Method::POST, &resource, &start.pod)?
+    let operation = Operation::stream(Method::POST, &resource, &start.pod)?
         .number("ports", Some(start.port.into()))
         .header(header::UPGRADE, HeaderValue::from_static("SPDY/3.1"))
         .header(HeaderName::from_static("x-stream-protocol-version"), HeaderValue::from_static("portforward.k8s.io"));
-    let (connection, audited) = pods::connect(caller, rest).await?;
+    let (connection, audited) = pods::connect(caller, operation).await?;
     let (reader, mut writer) = tokio::io::split(connection);
     send(&mut writer, &open_streams(start.port)).await.map_err(disconnected)?;
     let receiver = Receiver { reader, open: vec![ERROR_STREAM, DATA_STREAM] };

@@ -11,17 +11,13 @@ use prost::Message;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::{
-    object,
-    rest::{Caller, RestRequest},
-    status,
-};
+use super::{caller::Caller, object, operation::Operation, status};
 use crate::executor;
 
 pub(super) async fn get(caller: &Caller, request: pb::GetRequest) -> Result<pb::Object, Status> {
     let encoding = object::encoding(request.encoding, Encoding::Json)?;
-    let rest = RestRequest::object(Method::GET, request.resource.as_ref(), &request.name)?;
-    let body = caller.fetch(rest.parameter("resourceVersion", &request.resource_version).encoding(encoding)).await?;
+    let operation = Operation::object(Method::GET, request.resource.as_ref(), &request.name)?;
+    let body = caller.fetch(operation.parameter("resourceVersion", &request.resource_version).encoding(encoding)).await?;
     object::from_rest(body, encoding)
 }
 
@@ -31,8 +27,8 @@ pub(super) async fn list(caller: &Caller, request: pb::ListRequest) -> Result<pb
     split_list(&caller.fetch(list_request(&request)?.encoding(encoding)).await?, encoding)
 }
 
-pub(super) fn list_request(request: &pb::ListRequest) -> Result<RestRequest<'_>, Status> {
-    Ok(RestRequest::collection(Method::GET, request.resource.as_ref())?
+pub(super) fn list_request(request: &pb::ListRequest) -> Result<Operation, Status> {
+    Ok(Operation::collection(Method::GET, request.resource.as_ref())?
         .parameter("labelSelector", &request.label_selector)
         .parameter("fieldSelector", &request.field_selector)
         .number("limit", Some(request.limit).filter(|limit| *limit > 0))

@@ -8,9 +8,10 @@ use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
 
 use super::{
+    caller::Caller,
     object,
+    operation::Operation,
     read::{self, ListMeta},
-    rest::{Caller, RestRequest},
     status,
 };
 use crate::executor;
@@ -21,13 +22,13 @@ pub(super) async fn get(caller: &Caller, request: pb::TableRequest) -> Result<pb
     let list = request.list.unwrap_or_default();
     let encoding = object::encoding(list.encoding, Encoding::Json)?;
     executor::move_to_own_task().await;
-    let rest = match request.name.as_str() {
+    let operation = match request.name.as_str() {
         "" => read::list_request(&list)?,
         name => {
-            RestRequest::object(Method::GET, list.resource.as_ref(), name)?.parameter("resourceVersion", &list.resource_version)
+            Operation::object(Method::GET, list.resource.as_ref(), name)?.parameter("resourceVersion", &list.resource_version)
         }
     };
-    let body = caller.fetch(rest.parameter("includeObject", &request.include_object).header(header::ACCEPT, ACCEPT)).await?;
+    let body = caller.fetch(operation.parameter("includeObject", &request.include_object).header(header::ACCEPT, ACCEPT)).await?;
     convert(&body, encoding)
 }
 

@@ -12,7 +12,7 @@ use kontiki_api::{
 use kontiki_proto::api::{self as pb, Encoding};
 use serde_json::Value;
 
-use super::{object::Payload, rest::Caller};
+use super::{caller::Caller, object::Payload};
 use crate::{authorization::Attributes, request::RequestInfo, service::ApiServer};
 
 /// How long a write waits for a new CRD to be established.

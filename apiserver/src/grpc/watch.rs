@@ -19,10 +19,11 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::{
+    caller::{self, Caller},
     object,
+    operation::Operation,
     read::ListMeta,
     reply::{self, Reply},
-    rest::{self, Caller, RestRequest},
     status, table,
 };
 use crate::{response::Body, service::ApiServer};
@@ -112,9 +113,9 @@ pub(super) async fn rows(caller: &Caller, request: pb::WatchRequest) -> Result<R
     Ok(Reply::until_shutdown(caller.server(), messages))
 }
 
-fn watch_request(request: &pb::WatchRequest) -> Result<RestRequest<'_>, Status> {
+fn watch_request(request: &pb::WatchRequest) -> Result<Operation, Status> {
     let initial = request.send_initial_events;
-    Ok(RestRequest::collection(Method::GET, request.resource.as_ref())?
+    Ok(Operation::collection(Method::GET, request.resource.as_ref())?
         .flag("watch", true)
         .parameter("labelSelector", &request.label_selector)
         .parameter("fieldSelector", &request.field_selector)
@@ -164,7 +165,7 @@ async fn next_line(body: &mut Body, buffer: &mut BytesMut) -> Result<Option<Byte
         if searched > LINE_BYTES_MAX {
             return Err(Status::failure(413, "RequestEntityTooLarge", "a watch event is too large"));
         }
-        let Some(chunk) = rest::next_chunk(body).await? else { return Ok(None) };
+        let Some(chunk) = caller::next_chunk(body).await? else { return Ok(None) };
         buffer.extend_from_slice(&chunk);
     }
 }

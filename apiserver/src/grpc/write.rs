@@ -7,9 +7,10 @@ use kontiki_proto::api::{self as pb, Encoding, Outcome, PatchType, patch_request
 use serde_json::json;
 
 use super::{
+    caller::{self, Caller},
     object::{self, Payload},
+    operation::Operation,
     read,
-    rest::{self, Caller, RestRequest},
     target::Target,
 };
 use crate::handlers::apply;
@@ -19,20 +20,20 @@ pub(super) async fn create(caller: &Caller, request: pb::CreateRequest) -> Resul
     let encoding = object::encoding(request.encoding, payload.encoding)?;
     let is_subresource = request.resource.as_ref().is_some_and(|resource| !resource.subresource.is_empty());
     let (resource, name) = Target::new(request.resource, request.name, &payload, is_subresource)?.resolve(caller).await?;
-    let rest = if is_subresource {
-        RestRequest::object(Method::POST, Some(&resource), &name)?
+    let operation = if is_subresource {
+        Operation::object(Method::POST, Some(&resource), &name)?
     } else {
-        RestRequest::collection(Method::POST, Some(&resource))?
+        Operation::collection(Method::POST, Some(&resource))?
     };
-    send(caller, with_options(rest, request.options).body(payload.media_type(), payload.body), encoding).await
+    send(caller, with_options(operation, request.options).body(payload.media_type(), payload.body), encoding).await
 }
 
 pub(super) async fn update(caller: &Caller, request: pb::UpdateRequest) -> Result<pb::WriteResponse, Status> {
     let payload = Payload::new(request.object)?;
     let encoding = object::encoding(request.encoding, payload.encoding)?;
     let (resource, name) = Target::new(request.resource, request.name, &payload, true)?.resolve(caller).await?;
-    let rest = RestRequest::object(Method::PUT, Some(&resource), &name)?;
-    send(caller, with_options(rest, request.options).body(payload.media_type(), payload.body), encoding).await
+    let operation = Operation::object(Method::PUT, Some(&resource), &name)?;
+    send(caller, with_options(operation, request.options).body(payload.media_type(), payload.body), encoding).await
 }
 
 pub(super) async fn patch(caller: &Caller, request: pb::PatchRequest) -> Result<pb::WriteResponse, Status> {
@@ -48,8 +49,8 @@ pub(super) async fn patch(caller: &Caller, request: pb::PatchRequest) -> Result<
         None => return Err(Status::bad_request("the patch is required, as json or as value")),
     };
     let encoding = object::encoding(request.encoding, sent_as)?;
-    let rest = RestRequest::object(Method::PATCH, request.resource.as_ref(), &request.name)?;
-    send(caller, with_options(rest, request.options).body(media_type, body), encoding).await
+    let operation = Operation::object(Method::PATCH, request.resource.as_ref(), &request.name)?;
+    send(caller, with_options(operation, request.options).body(media_type, body), encoding).await
 }
 
 /// A validated `ApplyRequest`.
@@ -75,36 +76,37 @@ impl Apply {
 
     pub async fn run(self, caller: &Caller) -> Result<pb::WriteResponse, Status> {
         let (resource, name) = self.target.resolve(caller).await?;
-        let rest = with_options(RestRequest::object(Method::PATCH, Some(&resource), &name)?, self.options);
-        send(caller, rest.flag("force", self.force).body(apply::MEDIA_TYPE, self.body), self.encoding).await
+        let operation = with_options(Operation::object(Method::PATCH, Some(&resource), &name)?, self.options);
+        send(caller, operation.flag("force", self.force).body(apply::MEDIA_TYPE, self.body), self.encoding).await
     }
 }
 
 pub(super) async fn delete(caller: &Caller, request: pb::DeleteRequest) -> Result<pb::WriteResponse, Status> {
     let encoding = object::encoding(request.encoding, Encoding::Json)?;
-    let rest = RestRequest::object(Method::DELETE, request.resource.as_ref(), &request.name)?;
-    let response = send(caller, with_delete_options(rest, request.options), encoding).await?;
+    let operation = Operation::object(Method::DELETE, request.resource.as_ref(), &request.name)?;
+    let response = send(caller, with_delete_options(operation, request.options), encoding).await?;
     Ok(pb::WriteResponse { outcome: Outcome::Deleted.into(), ..response })
 }
 
 pub(super) async fn delete_collection(caller: &Caller, request: pb::DeleteCollectionRequest) -> Result<pb::ListResponse, Status> {
     let encoding = object::encoding(request.encoding, Encoding::Json)?;
-    let rest = RestRequest::collection(Method::DELETE, request.resource.as_ref())?
+    let operation = Operation::collection(Method::DELETE, request.resource.as_ref())?
         .parameter("labelSelector", &request.label_selector)
         .parameter("fieldSelector", &request.field_selector);
-    read::split_list(&caller.fetch(with_delete_options(rest, request.options).encoding(encoding)).await?, encoding)
+    read::split_list(&caller.fetch(with_delete_options(operation, request.options).encoding(encoding)).await?, encoding)
 }
 
-fn with_options(rest: RestRequest<'_>, options: Option<pb::WriteOptions>) -> RestRequest<'_> {
-    let Some(options) = options else { return rest };
-    rest.parameter("dryRun", if options.dry_run { "All" } else { "" })
+fn with_options(operation: Operation, options: Option<pb::WriteOptions>) -> Operation {
+    let Some(options) = options else { return operation };
+    operation
+        .parameter("dryRun", if options.dry_run { "All" } else { "" })
         .parameter("fieldManager", &options.field_manager)
         .parameter("fieldValidation", &options.field_validation)
 }
 
 /// Sends the options as the request's body, as client-go does.
-fn with_delete_options(rest: RestRequest<'_>, options: Option<pb::DeleteOptions>) -> RestRequest<'_> {
-    let Some(options) = options else { return rest };
+fn with_delete_options(operation: Operation, options: Option<pb::DeleteOptions>) -> Operation {
+    let Some(options) = options else { return operation };
     let mut body = json!({ "kind": "DeleteOptions", "apiVersion": "v1" });
     if options.dry_run {
         body["dryRun"] = json!(["All"]);
@@ -120,16 +122,16 @@ fn with_delete_options(rest: RestRequest<'_>, options: Option<pb::DeleteOptions>
             body["preconditions"][name] = value.into();
         }
     }
-    rest.body(object::JSON, body.to_string().into())
+    operation.body(object::JSON, body.to_string().into())
 }
 
-async fn send(caller: &Caller, request: RestRequest<'_>, encoding: Encoding) -> Result<pb::WriteResponse, Status> {
+async fn send(caller: &Caller, request: Operation, encoding: Encoding) -> Result<pb::WriteResponse, Status> {
     let response = caller.send(request.encoding(encoding)).await?;
     let outcome = match response.extensions().get::<Outcome>() {
         Some(outcome) => *outcome,
         None if response.status() == StatusCode::CREATED => Outcome::Created,
         None => Outcome::Unspecified,
     };
-    let object = object::from_rest(rest::collect(response.into_body()).await?, encoding)?;
+    let object = object::from_rest(caller::collect(response.into_body()).await?, encoding)?;
     Ok(pb::WriteResponse { object: Some(object), outcome: outcome.into(), warnings: caller.take_warnings() })
 }

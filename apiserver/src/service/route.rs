@@ -32,40 +32,26 @@ const PRIORITY_LEVEL_UID: &str = "x-kubernetes-pf-prioritylevel-uid";
 fn error_response(call: &Call, status: &Status) -> Response<Body> {
     call.record_status(status);
     if call.grpc.is_some() {
-        return response::status(status);
+        // The body is for the audit log and the metrics.
+        let mut response = response::status(status);
+        response.extensions_mut().insert(status.clone());
+        return response;
     }
     encode::status(status, &negotiate::accept_status(&call.headers))
 }
 
 impl ApiServer {
-    /// Handles a request. Errors and panics become Status responses.
+    /// Handles a REST request: executes it, and adds the headers and the encodings that only HTTP has.
     pub(crate) async fn handle(&self, mut call: Call, notes: EarlyAnnotations) -> Response<Body> {
-        let began = std::time::Instant::now();
-        let series = self.counters.of(&call.info, &call.headers, self.serves(&call.info));
-        call.entry = self.begin_entry(&call);
-        if let Some(entry) = &call.entry {
-            notes.0.into_iter().for_each(|(key, value)| entry.annotate(key, value));
-        }
-        let work = std::panic::AssertUnwindSafe(self.admitted(&mut call)).catch_unwind();
-        let mut response = match work.await {
-            Ok(Ok(response)) => response,
-            Ok(Err(status)) => error_response(&call, &status),
-            Err(_) => {
-                self.counters.count_panic();
-                call.entry.iter().for_each(|entry| entry.panicked());
-                error_response(
-                    &call,
-                    &Status::internal_error("this request caused apiserver to panic. Look in the logs for details"),
-                )
+        let (mut response, class) = self.execute(&mut call, notes).await;
+        if let Some(class) = class {
+            for (name, uid) in [(FLOW_SCHEMA_UID, class.schema_uid), (PRIORITY_LEVEL_UID, class.level_uid)] {
+                if let Ok(value) = http::HeaderValue::try_from(uid) {
+                    response.headers_mut().insert(name, value);
+                }
             }
-        };
+        }
         call.warnings.write(response.headers_mut());
-        let bytes = http_body::Body::size_hint(response.body()).exact();
-        self.counters.count(&series, response.status(), began.elapsed(), bytes);
-        let response = match call.entry.clone() {
-            Some(entry) => audit::end_entry(entry, &call, response).await,
-            None => response,
-        };
         // Proxied responses are forwarded unchanged.
         if self.passes_on(&call.info) {
             return response;
@@ -74,22 +60,37 @@ impl ApiServer {
         response::compress(&call.headers, response)
     }
 
+    /// Executes, counts and audits a REST or gRPC request. Errors and panics become Status responses. Also returns the request's
+    /// flow control class, if it was classified.
+    pub(crate) async fn execute(&self, call: &mut Call, notes: EarlyAnnotations) -> (Response<Body>, Option<flowcontrol::Class>) {
+        let began = std::time::Instant::now();
+        let series = self.counters.of(&call.info, &call.headers, self.serves(&call.info));
+        call.entry = self.begin_entry(call);
+        if let Some(entry) = &call.entry {
+            notes.0.into_iter().for_each(|(key, value)| entry.annotate(key, value));
+        }
+        let mut class = None;
+        let result = std::panic::AssertUnwindSafe(self.admitted(call, &mut class)).catch_unwind().await.unwrap_or_else(|_| {
+            self.counters.count_panic();
+            call.entry.iter().for_each(|entry| entry.panicked());
+            Err(Status::internal_error("this request caused apiserver to panic. Look in the logs for details"))
+        });
+        let response = result.unwrap_or_else(|status| error_response(call, &status));
+        let bytes = http_body::Body::size_hint(response.body()).exact();
+        self.counters.count(&series, response.status(), began.elapsed(), bytes);
+        match call.entry.clone() {
+            Some(entry) => (audit::end_entry(entry, call, response).await, class),
+            None => (response, class),
+        }
+    }
+
     /// Applies impersonation, then flow control.
-    async fn admitted(&self, call: &mut Call) -> Result<Response<Body>, Status> {
+    async fn admitted(&self, call: &mut Call, class: &mut Option<flowcontrol::Class>) -> Result<Response<Body>, Status> {
         if let Some(other) = Impersonation::of(&call.headers)? {
             self.impersonate(call, &other).await?;
         }
-        let class = self.gate.classify(&call.user, &call.info);
-        let mut answer = match self.limited(call, &class).await {
-            Ok(response) => response,
-            Err(status) => error_response(call, &status),
-        };
-        for (name, uid) in [(FLOW_SCHEMA_UID, &class.schema_uid), (PRIORITY_LEVEL_UID, &class.level_uid)] {
-            if let Ok(value) = http::HeaderValue::from_str(uid) {
-                answer.headers_mut().insert(name, value);
-            }
-        }
-        Ok(answer)
+        let class = class.insert(self.gate.classify(&call.user, &call.info));
+        self.limited(call, class).await
     }
 
     async fn limited(&self, call: &mut Call, class: &flowcontrol::Class) -> Result<Response<Body>, Status> {
