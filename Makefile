@@ -119,7 +119,7 @@ bench-failover: build
 # Records the optimization profile that `make build` uses.
 profile: setup
 	@$(ENV) cargo build --release --locked --target-dir $(TARGET_DIR) -p kontiki-load
-	@$(ENV) tools/profile/take.sh $(addprefix $(TARGET_DIR)/release/,store_load api_load)
+	@$(ENV) tools/profile/take.sh $(addprefix $(TARGET_DIR)/release/,store_load api_load scale_load)
 
 # Generated files
 

@@ -45,7 +45,10 @@ resident() {
 . "$here/tools/bench/grpc.sh"
 . "$here/tools/bench/objects.sh"
 node_bench() { "$here/tools/bench/node.sh" "$kontiki" "$service_load" "$1"; }
+scale_load=$2/scale_load
+pods_bench() { "$here/tools/bench/pod-cost.sh" "$scale_load" "50:$kontiki" "500:$kontiki" ${BASELINE:+"500:$BASELINE"}; }
 case ${ONLY:-} in
+  pods) pods_bench; exit ;;
   store) store_bench; store_rows; exit ;;
   keys) keys_bench; keys_rows; exit ;;
   objects) objects_bench; objects_rows; exit ;;
@@ -56,8 +59,8 @@ case ${ONLY:-} in
   api) ;;
   "")
     store_bench; keys_bench; objects_bench; autoscaler_bench; grpc_bench; bind_bench
-    node_bench dns >"$work/node-rows"; node_bench services >>"$work/node-rows" ;;
-  *) say "ONLY must be store, keys, objects, autoscaler, grpc, bind, dns, services or api"; exit 1 ;;
+    node_bench dns >"$work/node-rows"; node_bench services >>"$work/node-rows"; pods_bench >>"$work/node-rows" ;;
+  *) say "ONLY must be store, keys, objects, autoscaler, grpc, bind, pods, dns, services or api"; exit 1 ;;
 esac
 
 say "one server"

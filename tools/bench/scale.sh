@@ -34,8 +34,12 @@ pids=() flags=(--nodes "${NODES:-500}")
 # Capacity for 32,768 nodes.
 pod_cidr=10.128.0.0/9
 finish() {
-  local status=$?
+  local status=$? pid
   set +e
+  # An instrumented binary writes its profile only when it exits normally.
+  if [ -n "${LLVM_PROFILE_FILE:-}" ]; then
+    for pid in "${pids[@]}"; do kill "$pid" && timeout 60 tail --pid="$pid" -f /dev/null; done
+  fi
   [ ${#pids[@]} -eq 0 ] || kill -9 "${pids[@]}" 2>/dev/null
   umount "$work"/net-* 2>/dev/null
   [ -z "${LOGS:-}" ] || { mkdir -p "$LOGS" && cp "$work"/*.log "$LOGS"; }
@@ -84,7 +88,7 @@ start_kontiki() {
     role=(--join https://192.0.2.1:6443 --token-file "$work/token" --write-kubeconfig "$work/server-$n.kubeconfig")
     [ "$n" != 1 ] || role=(--cluster-init --cluster-cidr "$pod_cidr" --write-kubeconfig "$work/admin.kubeconfig")
     start server "$n" "$kontiki" server --name "server-$n" --disable-agent --data-dir "$work/server-$n" \
-      --advertise-address "192.0.2.$n" "${role[@]}"
+      --advertise-address "192.0.2.$n" --quota-backend-bytes $((8 << 30)) "${role[@]}"
     if [ "$n" = 1 ]; then
       await "the first server is ready" grep -q "The cluster is ready" "$work/server-1.log"
       "$kontiki" token create --role server --kubeconfig "$work/admin.kubeconfig" >"$work/token"

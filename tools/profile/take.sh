@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Records the optimization profile that `make build` uses (tools/profile.sh), by running an instrumented binary under load.
 # Run it after large changes and for each new version of rustc. WORK= names a directory that keeps the build for the next run.
-# usage: tools/profile/take.sh STORE_LOAD API_LOAD   (root; kubectl on the PATH; `rustup component add llvm-tools`)
+# usage: tools/profile/take.sh STORE_LOAD API_LOAD SCALE_LOAD   (root; kubectl on the PATH; `rustup component add llvm-tools`)
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-store_load=$1 api_load=$2
+store_load=$1 api_load=$2 scale_load=$3
 say() { echo "$*" >&2; }
 llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 for merge in "$(rustc --print sysroot)"/lib/rustlib/*/bin/llvm-profdata llvm-profdata; do
@@ -56,6 +56,7 @@ apiVersion: kind.x-k8s.io/v1alpha4
 nodes: [{role: control-plane, $mounts}, {role: worker, $mounts}]
 EOF
 "$api_load" "$KUBECONFIG" 64 3 >&2
+"$api_load" "$KUBECONFIG" 64 2 grpc-{create,get,watch} pod-create >&2
 k() { kubectl --cache-dir="$state/cache" "$@" >/dev/null; }
 k create deployment many --image=nowhere.invalid/none --replicas=50
 for _ in $(seq 20); do k get pods,deployments,events -o wide; k get pods -o yaml; k describe deployment many; done
@@ -66,6 +67,10 @@ for node in agent-1 server-1; do "$work/kontiki" node stop $node --name profile 
 for node in agent-1 server-1; do
   compgen -G "$work/raw/$node-*.profraw" >/dev/null || { say "$node wrote no counters"; exit 1; }
 done
+
+say "running the scale test"
+NODES=200 PODS=3000 SERVERS=1 PEER='' \
+  "$here/../bench/scale.sh" "$work/kontiki" "$scale_load" --idle 0 --no-cleanup >&2
 
 kept=$here/rustc-$(rustc --version | cut -d' ' -f2).profdata
 "$merge" merge --sparse "$work"/raw/*.profraw -o "$kept"

@@ -65,13 +65,15 @@ struct Connection {
     task: AbortHandle,
 }
 
-/// One API request. A patch is a strategic merge patch.
+/// One API request.
 pub struct Call {
     pub verb: Verb,
     /// The name in the report, such as `pods/status`.
     pub resource: &'static str,
     pub path: String,
     pub body: Bytes,
+    /// By default JSON, or for a patch a strategic merge patch.
+    pub media_type: &'static str,
     pub timeout: Duration,
 }
 
@@ -103,7 +105,8 @@ impl Backoff {
 
 impl Call {
     pub fn new(verb: Verb, resource: &'static str, path: impl Into<String>) -> Self {
-        Self { verb, resource, path: path.into(), body: Bytes::new(), timeout: REQUEST_TIMEOUT }
+        let media_type = if verb == Verb::Patch { "application/strategic-merge-patch+json" } else { "application/json" };
+        Self { verb, resource, path: path.into(), body: Bytes::new(), media_type, timeout: REQUEST_TIMEOUT }
     }
 
     pub fn body(self, body: &Value) -> Self {
@@ -263,8 +266,7 @@ impl Client {
         let mut request = Request::builder().method(method).uri(format!("{}{}", server.base, call.path));
         request = request.header(header::USER_AGENT, "scale-load").header(header::ACCEPT, "application/json");
         if !call.body.is_empty() {
-            let media_type = if call.verb == Verb::Patch { "application/strategic-merge-patch+json" } else { "application/json" };
-            request = request.header(header::CONTENT_TYPE, media_type).header(header::CONTENT_LENGTH, call.body.len());
+            request = request.header(header::CONTENT_TYPE, call.media_type).header(header::CONTENT_LENGTH, call.body.len());
         }
         if let Some(authorization) = &self.authorization {
             request = request.header(header::AUTHORIZATION, authorization);

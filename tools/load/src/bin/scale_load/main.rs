@@ -9,7 +9,9 @@ mod manifests;
 mod node;
 mod observer;
 mod options;
+mod pod_status;
 mod pods;
+mod polls;
 mod processes;
 mod report;
 mod stats;
@@ -54,6 +56,9 @@ async fn main() -> Result<()> {
     }
     print!("{}", report::render(&options, &workload.summary(), &phases));
     let outcome = outcome.and_then(|()| workload.verify());
+    if options.no_cleanup {
+        return outcome;
+    }
     eprintln!("removing the test's objects");
     let removed = tokio::select! {
         removed = workload.clean_up() => removed,

@@ -38,6 +38,11 @@ fn labels(run: &str, app: &App) -> Value {
     json!({RUN_LABEL: run, "app": app.index.to_string()})
 }
 
+/// The resource requests of every pod.
+pub fn requests() -> Value {
+    json!({"cpu": "100m", "memory": "128Mi"})
+}
+
 /// The Deployment at revision 1.
 pub fn deployment(run: &str, app: &App) -> Value {
     let mut pod_labels = labels(run, app);
@@ -58,7 +63,7 @@ pub fn deployment(run: &str, app: &App) -> Value {
                         "name": "main",
                         "image": IMAGE,
                         "ports": [{"containerPort": 8080}],
-                        "resources": {"requests": {"cpu": "100m", "memory": "128Mi"}},
+                        "resources": {"requests": requests()},
                     }],
                 },
             },

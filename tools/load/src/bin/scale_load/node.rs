@@ -1,6 +1,6 @@
 //! A simulated node: its registration, Lease, status reports and watches, all on one connection with the node's identity.
 //!
-//! The intervals are the kubelet's defaults. `pods` handles the pods that are bound to the node.
+//! The requests and their intervals are those of Kontiki's agent. `pods` handles the pods that are bound to the node.
 
 use std::{
     net::Ipv4Addr,
@@ -23,8 +23,9 @@ use crate::{
     manifests::{IMAGE, RUN_LABEL},
     options::{Options, PODS_PER_NODE_MAX},
     pods::Pods,
+    polls,
     stats::Verb,
-    watch::{Handler, Metadata, Watch, resource_version},
+    watch::{Handler, Metadata, Watch},
 };
 
 pub const NODES: &str = "/api/v1/nodes";
@@ -119,10 +120,11 @@ impl RunningNode {
             is_marked_not_ready: AtomicBool::new(false),
             status_changed: Notify::new(),
         });
-        let uid = node.register(run, options.timeout()).await?;
+        let mut manifest = node.manifest(run);
+        let uid = node.register(&manifest, options.timeout()).await?;
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&node).renew_lease(uid, Duration::from_secs(options.lease_interval.into())));
-        tasks.spawn(Arc::clone(&node).report_status());
+        tasks.spawn(Arc::clone(&node).report_status(manifest["status"].take()));
 
         let watch = |resource, path: &str, selector: &str| Watch::new(&node.client, resource, path, selector);
         let own = format!("fieldSelector=metadata.name%3D{}", node.name);
@@ -130,20 +132,26 @@ impl RunningNode {
         let pods = Arc::new(Pods::new(Arc::clone(&node), !options.no_events));
         let bound = format!("fieldSelector=spec.nodeName%3D{}", node.name);
         tasks.spawn(watch("pods", "/api/v1/pods", &bound).handle(Arc::clone(&pods)));
+        tasks.spawn(Arc::clone(&pods).refresh_volumes());
         tasks.spawn(pods.run());
         tasks.spawn(watch("nodes", NODES, &own).handle(Arc::clone(&node)));
         tasks.spawn(watch("services", "/api/v1/services", "").count());
-        tasks.spawn(watch("csidrivers", "/apis/storage.k8s.io/v1/csidrivers", "").count());
-        tasks.spawn(watch("runtimeclasses", "/apis/node.k8s.io/v1/runtimeclasses", "").count());
+        tasks.spawn(watch("nodes", NODES, "view=routing").count());
+        let setting = |name| {
+            watch("configmaps", "/api/v1/namespaces/kube-system/configmaps", &format!("fieldSelector=metadata.name%3D{name}"))
+                .optional()
+        };
+        tasks.spawn(setting("kontiki-pod-network").count());
         // The proxy's watches.
         tasks.spawn(watch("nodes", NODES, &own).count());
         tasks.spawn(watch("services", "/api/v1/services", "").count());
         let slices = watch("endpointslices", ENDPOINT_SLICES, "");
         let slices_version = slices.version();
         tasks.spawn(slices.count());
-        if options.watch_nodes {
-            tasks.spawn(watch("nodes", NODES, "").count());
-        }
+        tasks.spawn(watch("networkpolicies", "/apis/networking.k8s.io/v1/networkpolicies", "").optional().count());
+        tasks.spawn(setting("kube-dns").count());
+        tasks.spawn(polls::cluster_info(Arc::clone(&node.client)));
+        tasks.spawn(polls::revocations(Arc::clone(&node.client)));
         Ok(Self { node, slices_version, _tasks: tasks })
     }
 
@@ -169,8 +177,8 @@ impl Node {
     }
 
     /// Creates the Node and returns its UID.
-    async fn register(&self, run: &str, deadline: Duration) -> Result<String> {
-        let mut body = self.client.retry(&Call::new(Verb::Post, "nodes", NODES).body(&self.manifest(run)), deadline).await?;
+    async fn register(&self, manifest: &Value, deadline: Duration) -> Result<String> {
+        let mut body = self.client.retry(&Call::new(Verb::Post, "nodes", NODES).body(manifest), deadline).await?;
         if body.is_empty() {
             body = self.client.retry(&Call::new(Verb::Get, "nodes", format!("{NODES}/{}", self.name)), deadline).await?;
         }
@@ -198,7 +206,7 @@ impl Node {
             "status": {
                 "capacity": resources,
                 "allocatable": resources,
-                "conditions": conditions(true),
+                "conditions": conditions(&now()),
                 "addresses": [{"type": "InternalIP", "address": self.address()}, {"type": "Hostname", "address": self.name}],
                 "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
                 "images": [{"names": [IMAGE], "sizeBytes": 50_000_000}],
@@ -212,13 +220,11 @@ impl Node {
     }
 
     async fn renew_lease(self: Arc<Self>, uid: String, interval: Duration) {
-        let (mut version, mut is_first) = (None, true);
         loop {
             let mut backoff = Backoff::new(200, 7000);
             let sent = loop {
                 let sent = Instant::now();
-                version = Box::pin(self.write_lease(&uid, version, std::mem::take(&mut is_first), interval)).await.ok();
-                if version.is_some() {
+                if Box::pin(self.write_lease(&uid, interval)).await.is_ok() {
                     break sent;
                 }
                 backoff.wait().await;
@@ -234,18 +240,16 @@ impl Node {
         }
     }
 
-    /// Creates or updates the Lease, and returns its resource version. After a failed attempt, it reads the Lease first.
-    async fn write_lease(&self, uid: &str, mut version: Option<u64>, is_first: bool, interval: Duration) -> Result<u64, Error> {
+    /// Patches the Lease, or creates it if it is missing.
+    async fn write_lease(&self, uid: &str, interval: Duration) -> Result<(), Error> {
         let call = |verb, path: &str| Call { timeout: HEARTBEAT_TIMEOUT, ..Call::new(verb, "leases", path) };
-        let path = format!("{LEASES}/{}", self.name);
-        if version.is_none() && !is_first {
-            version = match self.client.send(&call(Verb::Get, &path)).await {
-                Ok(body) => Some(resource_version(&body)?),
-                Err(Error::Status(404, _)) => None,
-                Err(error) => return Err(error),
-            };
+        let time = format!("{:.6}", Timestamp::now());
+        let patch = call(Verb::Patch, &format!("{LEASES}/{}", self.name)).body(&json!({"spec": {"renewTime": time}}));
+        match self.client.stream(&Call { media_type: "application/merge-patch+json", ..patch }, |_| {}).await {
+            Err(Error::Status(404, _)) => self.read_node().await?,
+            result => return result,
         }
-        let mut lease = json!({
+        let lease = json!({
             "apiVersion": "coordination.k8s.io/v1",
             "kind": "Lease",
             "metadata": {
@@ -255,45 +259,46 @@ impl Node {
             "spec": {
                 "holderIdentity": self.name,
                 "leaseDurationSeconds": 4 * interval.as_secs(),
-                "renewTime": format!("{:.6}", Timestamp::now()),
+                "renewTime": time,
             },
         });
-        let write = match version {
-            Some(version) => {
-                lease["metadata"]["resourceVersion"] = version.to_string().into();
-                call(Verb::Put, &path)
-            }
-            None => call(Verb::Post, LEASES),
-        };
-        resource_version(&self.client.send(&write.body(&lease)).await?)
+        self.client.stream(&call(Verb::Post, LEASES).body(&lease), |_| {}).await
+    }
+
+    async fn read_node(&self) -> Result<(), Error> {
+        self.client.stream(&Call::new(Verb::Get, "nodes", format!("{NODES}/{}", self.name)), |_| {}).await
     }
 
     /// Reports the status periodically, and at once if the node was marked NotReady.
-    async fn report_status(self: Arc<Self>) {
+    async fn report_status(self: Arc<Self>, mut status: Value) {
+        let mut since = now();
         let mut delay = STATUS_INTERVAL.mul_f64(rand::random());
         loop {
             drop(tokio::time::timeout(delay, self.status_changed.notified()).await);
-            let patch = json!({"status": {"conditions": conditions(self.is_marked_not_ready.load(Ordering::Relaxed))}});
+            if self.is_marked_not_ready.load(Ordering::Relaxed) {
+                since = now();
+            }
+            status["conditions"] = conditions(&since);
+            let patch = json!({"status": status});
             let call = Call::new(Verb::Patch, "nodes/status", format!("{NODES}/{}/status", self.name)).body(&patch);
             let (call, mut backoff) = (Call { timeout: HEARTBEAT_TIMEOUT, ..call }, Backoff::new(1000, 10_000));
             while self.client.send(&call).await.is_err() {
                 backoff.wait().await;
             }
+            // At the same interval, the agent checks the conditions of its other components.
+            drop(self.read_node().await);
             delay = STATUS_INTERVAL;
         }
     }
 }
 
-/// The conditions of a healthy node. Without a transition, a patch needs only the heartbeat time.
-fn conditions(is_transition: bool) -> Value {
+/// The conditions of a healthy node.
+fn conditions(since: &str) -> Value {
     let time = now();
     let condition = |(name, status, reason, message): (&str, &str, &str, &str)| {
-        if !is_transition {
-            return json!({"type": name, "lastHeartbeatTime": time});
-        }
         json!({
             "type": name, "status": status, "reason": reason, "message": message,
-            "lastHeartbeatTime": time, "lastTransitionTime": time,
+            "lastHeartbeatTime": time, "lastTransitionTime": since,
         })
     };
     let all = [

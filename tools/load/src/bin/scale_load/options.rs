@@ -47,9 +47,15 @@ pub struct Options {
     /// Do not record the kubelet's four Events for each pod
     #[arg(long)]
     pub no_events: bool,
-    /// Make every node watch all Nodes, as Kontiki's agent and most network plugins do for their routes
+    /// Accepted for existing scripts: every node watches the other Nodes
+    #[arg(long = "watch-nodes", hide = true)]
+    _watch_nodes: bool,
+    /// Skip the roll and delete phases
     #[arg(long)]
-    pub watch_nodes: bool,
+    pub create_only: bool,
+    /// Leave the test's objects in the cluster
+    #[arg(long)]
+    pub no_cleanup: bool,
     /// Local process whose CPU time and memory are reported; repeatable
     #[arg(long = "process", value_name = "NAME=PID", value_parser = parse_process)]
     pub processes: Vec<(String, u32)>,

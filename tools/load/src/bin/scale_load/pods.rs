@@ -1,10 +1,11 @@
 //! The pods of a simulated node. Containers start and stop instantly, so a pod's lifecycle consists only of API requests.
 //!
-//! Like the kubelet's status manager, one worker sends a node's requests in sequence, and reads a pod before each status patch.
+//! One worker sends a node's requests in sequence.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -14,11 +15,14 @@ use tokio::{sync::Notify, task::JoinSet};
 
 use crate::{
     client::{Backoff, Call, Error},
-    manifests::IMAGE,
     node::{Node, now},
+    pod_status::{self, Stage},
     stats::Verb,
     watch::{Handler, Metadata, Watch},
 };
+
+/// How often the kubelet reads the sources of a pod's volumes again.
+const VOLUME_REFRESH: Duration = Duration::from_secs(60);
 
 pub struct Pods {
     node: Arc<Node>,
@@ -44,35 +48,28 @@ struct Pod {
     name: String,
     /// The last byte of the pod's IP address.
     host: u8,
+    start_time: String,
+    token_volume: String,
     stage: Stage,
     is_terminating: bool,
-}
-
-/// The last step of a pod's lifecycle that the API server has accepted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    Bound,
-    Creating,
-    Running,
-    Stopped,
-    Deleted,
 }
 
 #[derive(Deserialize)]
 pub struct PodObject {
     metadata: Metadata,
+    #[serde(default)]
+    spec: PodSpec,
 }
 
-impl Stage {
-    fn next(self, is_terminating: bool) -> Option<Self> {
-        match (self, is_terminating) {
-            (Self::Bound, false) => Some(Self::Creating),
-            (Self::Creating, false) => Some(Self::Running),
-            (Self::Running, false) | (Self::Deleted, _) => None,
-            (Self::Bound | Self::Creating | Self::Running, true) => Some(Self::Stopped),
-            (Self::Stopped, _) => Some(Self::Deleted),
-        }
-    }
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PodSpec {
+    volumes: Vec<Volume>,
+}
+
+#[derive(Deserialize)]
+struct Volume {
+    name: String,
 }
 
 impl Pods {
@@ -101,6 +98,25 @@ impl Pods {
                 }
             }
         }
+    }
+
+    /// Reads each pod's ConfigMap once per interval, spread over that interval.
+    pub async fn refresh_volumes(self: Arc<Self>) {
+        loop {
+            let namespaces: Vec<String> = self.state.lock().pods.values().map(|pod| pod.namespace.clone()).collect();
+            let pause = VOLUME_REFRESH.div_f64(namespaces.len() as f64 + 1.0);
+            tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
+            for namespace in namespaces {
+                drop(self.read_root_ca(&namespace).await);
+                tokio::time::sleep(pause).await;
+            }
+        }
+    }
+
+    async fn read_root_ca(&self, namespace: &str) -> Result<(), Error> {
+        let call = Call::new(Verb::Get, "configmaps", format!("/api/v1/namespaces/{namespace}/configmaps/kube-root-ca.crt"));
+        // A missing ConfigMap must not look like a deleted pod.
+        self.node.client.stream(&call, |_| {}).await.map_err(|error| Error::Transport(error.to_string()))
     }
 
     fn pop(&self) -> Option<(String, Pod, Stage)> {
@@ -138,15 +154,22 @@ impl Pods {
             });
             let call = Call::new(Verb::Post, "serviceaccounts/token", format!("{namespace}/serviceaccounts/default/token"));
             client.stream(&call.body(&request), |_| {}).await?;
+            self.read_root_ca(&pod.namespace).await?;
         }
         if next == Stage::Deleted {
             let options =
                 json!({"apiVersion": "v1", "kind": "DeleteOptions", "gracePeriodSeconds": 0, "preconditions": {"uid": uid}});
             return client.stream(&Call::new(Verb::Delete, "pods", path).body(&options), |_| {}).await;
         }
-        client.stream(&Call::new(Verb::Get, "pods", &path), |_| {}).await?;
         let patch = Call::new(Verb::Patch, "pods/status", format!("{path}/status"));
-        let patch = patch.body(&json!({"metadata": {"uid": uid}, "status": self.status(uid, pod, next)}));
+        let facts = pod_status::Facts {
+            uid,
+            host_ip: &self.node.address(),
+            pod_ip: &self.node.pod_address(pod.host),
+            start_time: &pod.start_time,
+            token_volume: &pod.token_volume,
+        };
+        let patch = patch.body(&pod_status::patch(&facts, next, &now()));
         client.stream(&patch, |_| {}).await?;
 
         let events: &[(&str, &str)] = match next {
@@ -165,49 +188,6 @@ impl Pods {
             drop(client.stream(&call, |_| {}).await);
         }
         Ok(())
-    }
-
-    fn status(&self, uid: &str, pod: &Pod, stage: Stage) -> Value {
-        let (time, is_running, id) = (now(), stage == Stage::Running, format!("simulated://{uid}"));
-        let condition = |name: &str, is_true: bool| {
-            let status = if is_true { "True" } else { "False" };
-            json!({"type": name, "status": status, "lastTransitionTime": time})
-        };
-        let (phase, state) = match stage {
-            Stage::Bound | Stage::Creating => ("Pending", json!({"waiting": {"reason": "ContainerCreating"}})),
-            Stage::Running => ("Running", json!({"running": {"startedAt": time}})),
-            Stage::Stopped | Stage::Deleted => {
-                let exit =
-                    json!({"exitCode": 0, "reason": "Completed", "startedAt": time, "finishedAt": time, "containerID": id});
-                ("Succeeded", json!({"terminated": exit}))
-            }
-        };
-        let mut status = json!({
-            "phase": phase,
-            "conditions": [
-                condition("PodReadyToStartContainers", is_running),
-                condition("Initialized", true),
-                condition("Ready", is_running),
-                condition("ContainersReady", is_running),
-            ],
-            "containerStatuses": [{
-                "name": "main", "image": IMAGE, "imageID": "", "ready": is_running, "started": is_running, "restartCount": 0,
-                "state": state,
-            }],
-        });
-        if stage == Stage::Creating {
-            status["hostIP"] = self.node.address().into();
-            status["hostIPs"] = json!([{"ip": self.node.address()}]);
-            status["startTime"] = time.into();
-        } else {
-            status["containerStatuses"][0]["containerID"] = id.into();
-            status["containerStatuses"][0]["imageID"] = format!("sha256:{:064x}", 1).into();
-        }
-        if is_running {
-            status["podIP"] = self.node.pod_address(pod.host).into();
-            status["podIPs"] = json!([{"ip": self.node.pod_address(pod.host)}]);
-        }
-        status
     }
 
     fn event(&self, uid: &str, pod: &Pod, reason: &str, message: &str) -> Value {
@@ -271,7 +251,11 @@ impl Handler for Pods {
             None => {
                 state.volume_watches.entry(namespace.clone()).or_insert_with(|| self.watch_volume(&namespace));
                 let host = state.free_host();
-                state.pods.insert(uid.clone(), Pod { namespace, name, host, stage: Stage::Bound, is_terminating });
+                let token_volume = object.spec.volumes.into_iter().next().map(|volume| volume.name).unwrap_or_default();
+                state.pods.insert(
+                    uid.clone(),
+                    Pod { namespace, name, host, start_time: now(), token_volume, stage: Stage::Bound, is_terminating },
+                );
             }
         }
         state.queue.push_back(uid);
@@ -280,21 +264,5 @@ impl Handler for Pods {
 
     fn delete(&self, object: PodObject) {
         self.state.lock().remove(&object.metadata.uid);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_pod_is_reported_as_stopped_before_it_is_deleted() {
-        let path = |from: Stage, is_terminating| {
-            std::iter::successors(from.next(is_terminating), |stage| stage.next(is_terminating)).collect::<Vec<_>>()
-        };
-        assert_eq!(path(Stage::Bound, false), [Stage::Creating, Stage::Running]);
-        for stage in [Stage::Bound, Stage::Creating, Stage::Running] {
-            assert_eq!(path(stage, true), [Stage::Stopped, Stage::Deleted]);
-        }
     }
 }

@@ -49,7 +49,15 @@ pub fn render(options: &Options, summary: &Summary, phases: &[Phase]) -> String 
             total.last_error.clone_from(&part.last_error);
         }
     }
-    [heading, throughput(phases), usage(phases), latency(&requests), results(summary, phases, &requests)].join("\n")
+    [
+        heading,
+        throughput(phases),
+        usage(phases),
+        costs(options.pods(), phases),
+        latency(&requests),
+        results(summary, phases, &requests),
+    ]
+    .join("\n")
 }
 
 fn table(header: &str, rows: impl Iterator<Item = Vec<String>>) -> String {
@@ -99,6 +107,17 @@ fn usage(phases: &[Phase]) -> String {
     };
     let processes = phases.first().map(|phase| phase.usage.as_slice()).unwrap_or_default();
     table(&format!("CPU time, peak resident memory | {}", names.join(" | ")), processes.iter().enumerate().map(row))
+}
+
+/// The CPU time of the create phase and the growth of peak memory during it, divided by the number of pods.
+fn costs(pods: u32, phases: &[Phase]) -> String {
+    let [registered, created, ..] = phases else { return String::new() };
+    let row = |(before, after): (&Usage, &Usage)| {
+        let cpu = after.cpu_seconds * 1e3 / f64::from(pods);
+        let memory = after.resident_kib.saturating_sub(before.resident_kib) as f64 * 1.024 / f64::from(pods);
+        vec![format!("{} per pod", after.name), format!("{cpu:.2} ms"), format!("{memory:.1} KB")]
+    };
+    table("Cost | CPU time to start it | Memory", registered.usage.iter().zip(&created.usage).map(row))
 }
 
 fn latency(requests: &BTreeMap<(&str, Verb), Requests>) -> String {

@@ -50,6 +50,7 @@ pub struct Watch {
     /// The collection's path and selectors, ending in `?` or `&`.
     path: String,
     is_observer: bool,
+    is_optional: bool,
     /// The last resource version received, or 0 before the first list.
     version: Arc<AtomicU64>,
 }
@@ -71,13 +72,18 @@ impl Watch {
     /// `selector` is a query parameter such as `fieldSelector=spec.nodeName%3Da`, or empty.
     pub fn new(client: &Arc<Client>, resource: &'static str, path: &str, selector: &str) -> Self {
         let path = if selector.is_empty() { format!("{path}?") } else { format!("{path}?{selector}&") };
-        Self { client: Arc::clone(client), resource, path, is_observer: false, version: Arc::default() }
+        Self { client: Arc::clone(client), resource, path, is_observer: false, is_optional: false, version: Arc::default() }
     }
 
     /// Configures the watch for the observer: paginated lists and a short reconnect backoff, because the test's measurements
     /// depend on this watch.
     pub fn for_observer(self) -> Self {
         Self { is_observer: true, ..self }
+    }
+
+    /// Makes the watch end if it is forbidden, as it is for the nodes of a cluster that lacks one of Kontiki's features.
+    pub fn optional(self) -> Self {
+        Self { is_optional: true, ..self }
     }
 
     pub fn version(&self) -> Arc<AtomicU64> {
@@ -102,7 +108,11 @@ impl Watch {
         let (mut backoff, mut is_listed) = (self.backoff(), false);
         loop {
             if !is_listed {
-                let Ok(version) = Box::pin(decoder.list(&self.client, self.list_call())).await else {
+                let listed = Box::pin(decoder.list(&self.client, self.list_call())).await;
+                if self.is_optional && matches!(listed, Err(Error::Status(403, _))) {
+                    return;
+                }
+                let Ok(version) = listed else {
                     backoff.wait().await;
                     continue;
                 };

@@ -98,7 +98,12 @@ impl<'a> Workload<'a> {
 
     pub fn steps(&self) -> Vec<Step> {
         let all = [Step::Register, Step::Create, Step::Roll, Step::Idle, Step::Delete];
-        all.into_iter().filter(|step| *step != Step::Idle || self.options.idle > 0).collect()
+        let is_wanted = |step: &Step| match step {
+            Step::Register | Step::Create => true,
+            Step::Roll | Step::Delete => !self.options.create_only,
+            Step::Idle => self.options.idle > 0,
+        };
+        all.into_iter().filter(is_wanted).collect()
     }
 
     pub async fn run(&self, step: Step) -> Result<()> {
