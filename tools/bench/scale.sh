@@ -84,11 +84,13 @@ has_all_voters() { [ "$("$kontiki" member list --kubeconfig "$work/admin.kubecon
 # Each start function writes $work/admin.kubeconfig and sets `leader`, a command that prints the number of the Raft leader.
 start_kontiki() {
   local n role
+  # Not a flag, which a baseline of 0.2.0 would refuse.
+  export KONTIKI_QUOTA_BACKEND_BYTES=$((8 << 30))
   for n in $(seq "$servers"); do
     role=(--join https://192.0.2.1:6443 --token-file "$work/token" --write-kubeconfig "$work/server-$n.kubeconfig")
     [ "$n" != 1 ] || role=(--cluster-init --cluster-cidr "$pod_cidr" --write-kubeconfig "$work/admin.kubeconfig")
     start server "$n" "$kontiki" server --name "server-$n" --disable-agent --data-dir "$work/server-$n" \
-      --advertise-address "192.0.2.$n" --quota-backend-bytes $((8 << 30)) "${role[@]}"
+      --advertise-address "192.0.2.$n" "${role[@]}"
     if [ "$n" = 1 ]; then
       await "the first server is ready" grep -q "The cluster is ready" "$work/server-1.log"
       "$kontiki" token create --role server --kubeconfig "$work/admin.kubeconfig" >"$work/token"

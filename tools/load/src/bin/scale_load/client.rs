@@ -259,7 +259,6 @@ impl Client {
         let method = match call.verb {
             Verb::Get | Verb::List | Verb::Watch => Method::GET,
             Verb::Post => Method::POST,
-            Verb::Put => Method::PUT,
             Verb::Patch => Method::PATCH,
             Verb::Delete => Method::DELETE,
         };

@@ -50,7 +50,6 @@ pub enum Verb {
     List,
     Watch,
     Post,
-    Put,
     Patch,
     Delete,
 }
