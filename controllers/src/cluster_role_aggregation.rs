@@ -59,7 +59,7 @@ async fn reconcile(client: &Client, roles: &[Arc<ClusterRole>]) -> Result<Option
     for (role, rules) in plan(roles) {
         // The precondition protects against a concurrent edit that gave the role its own rules.
         let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": role.resource_version }, "rules": rules }));
-        let written = client.patch::<Value>(CLUSTER_ROLES, "", &role.name, None, patch).await;
+        let written = client.patch::<()>(CLUSTER_ROLES, "", &role.name, None, patch).await;
         result = crate::run::ignore_not_found(written.map(drop)).and(result);
     }
     result

@@ -2,6 +2,7 @@
 
 use kontiki_api::resources::ResourceKey;
 use kontiki_client::{DeleteOptions, Error, Patch, params::Preconditions};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::{context::BaseContext, model::Meta, run::ignore_not_found};
@@ -39,15 +40,19 @@ pub fn differs(have: &Value, want: &Value) -> bool {
     fields.into_iter().any(|(name, value)| differ(&have[name], value))
 }
 
-/// Merge-patches the status if it differs; null removes a field. Returns the updated object, or `None` if nothing changed or the
-/// object is gone.
-pub async fn write_status(
+/// Merge-patches the status if it differs; null removes a field.
+pub async fn write_status(context: &BaseContext, key: ResourceKey, meta: &Meta, have: &Value, want: &Value) -> Result<(), Error> {
+    write_status_returning::<()>(context, key, meta, have, want).await.map(drop)
+}
+
+/// Like [`write_status`], but returns the updated object, or `None` if nothing changed or the object is gone.
+pub async fn write_status_returning<T: DeserializeOwned>(
     context: &BaseContext,
     key: ResourceKey,
     meta: &Meta,
     have: &Value,
     want: &Value,
-) -> Result<Option<Value>, Error> {
+) -> Result<Option<T>, Error> {
     if !differs(have, want) {
         return Ok(None);
     }

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::resources::PODS;
 use kontiki_client::{Error, Patch};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -78,13 +78,13 @@ async fn write(context: &BaseContext, pod: &Pod, condition: Option<(&str, &str, 
         status["phase"] = json!("Failed");
     }
     let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
-    ignore_not_found(
-        context.client().patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await.map(drop),
-    )
+    ignore_not_found(context.client().patch::<()>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
     use crate::testing;
 

@@ -18,7 +18,7 @@ use crate::{
         self, Service, TRIGGERED,
         endpoint::{self, address_type},
     },
-    model::{Labels, Meta, Pod, objects},
+    model::{Bare, Labels, Meta, Pod, objects},
     pod_control::reference,
     run::{self, Reconciled, ignore_not_found, wait_for_cache},
 };
@@ -161,7 +161,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         "subsets": subsets,
     });
     let client = context.client();
-    let written: Result<Endpoints, _> = match &have {
+    let written: Result<Bare, _> = match &have {
         Some(have) => {
             body["metadata"]["resourceVersion"] = json!(have.metadata.resource_version);
             // Without the UID, the update would recreate Endpoints that were just deleted with their Service.

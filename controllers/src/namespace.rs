@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    conditional_write::write_status,
+    conditional_write::write_status_returning,
     context::context,
     discovery::{self, Served},
     model::{Bare, Condition, Meta, conditions, objects},
@@ -156,8 +156,14 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
     let (is_empty, progress) = empty_all(client, name).await;
     let found = report(&conditions(&namespace.status), &progress, Timestamp::now());
-    let written =
-        write_status(&context, NAMESPACES, &namespace.metadata, &namespace.status, &json!({ "conditions": found })).await;
+    let written = write_status_returning::<Value>(
+        &context,
+        NAMESPACES,
+        &namespace.metadata,
+        &namespace.status,
+        &json!({ "conditions": found }),
+    )
+    .await;
     if !is_empty {
         return Ok(Some(requeue_delay(namespace.metadata.deletion_timestamp, Timestamp::now())));
     }
@@ -165,7 +171,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let mut object = written?.unwrap_or(object);
     let others: Vec<_> = namespace.spec.finalizers.iter().filter(|one| *one != FINALIZER).collect();
     object["spec"]["finalizers"] = json!(others);
-    ignore_not_found(client.update_subresource::<Value>(NAMESPACES, "", name, "finalize", &object).await.map(drop)).map(|()| None)
+    ignore_not_found(client.update_subresource::<()>(NAMESPACES, "", name, "finalize", &object).await).map(|()| None)
 }
 
 /// Deletes a namespace's pods and, once they are gone, all other content. Returns whether the namespace is confirmed empty, and

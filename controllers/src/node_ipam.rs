@@ -14,7 +14,7 @@ use kontiki_client::{
     reflector::ObjectKey,
 };
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -145,12 +145,14 @@ async fn reconcile(context: Arc<Context>, networks: Arc<[Network]>, given: Arc<R
         "metadata": { "resourceVersion": node.metadata.resource_version },
         "spec": { "podCIDR": free.first(), "podCIDRs": free },
     });
-    context.client().patch::<Value>(NODES, "", name, None, Patch::Merge(patch)).await.map(|_| None)
+    context.client().patch::<()>(NODES, "", name, None, Patch::Merge(patch)).await.map(|_| None)
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use serde_json::Value;
+
     use super::*;
     use crate::testing;
 

@@ -50,7 +50,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     let patch = Patch::Merge(json!({ "metadata": { "labels": labels } }));
-    ignore_not_found(context.client().patch::<Value>(NODES, "", &key.name, None, patch).await.map(drop)).map(|()| None)
+    ignore_not_found(context.client().patch::<()>(NODES, "", &key.name, None, patch).await).map(|()| None)
 }
 
 #[cfg(test)]

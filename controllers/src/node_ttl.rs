@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use kontiki_api::resources::NODES;
 use kontiki_client::{Patch, reflector::ObjectKey};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -42,7 +42,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     let patch = Patch::Merge(json!({ "metadata": { "annotations": { TTL: wanted } } }));
-    ignore_not_found(context.client().patch::<Value>(NODES, "", &key.name, None, patch).await.map(drop)).map(|()| None)
+    ignore_not_found(context.client().patch::<()>(NODES, "", &key.name, None, patch).await).map(|()| None)
 }
 
 #[cfg(test)]

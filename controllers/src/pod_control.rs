@@ -10,6 +10,7 @@ use kontiki_client::{
     DeleteOptions, Error, Patch,
     events::{EventType, ObjectReference},
 };
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
@@ -126,7 +127,7 @@ pub async fn adopt_and_release<T: Object>(
             metadata["$deleteFromPrimitiveList/finalizers"] = json!(finalizers);
         }
         let patch = Patch::Strategic(json!({ "metadata": metadata }));
-        ignore_not_found(client.patch::<Value>(key, &meta.namespace, &meta.name, None, patch).await.map(drop))?;
+        ignore_not_found(client.patch::<()>(key, &meta.namespace, &meta.name, None, patch).await)?;
     }
     if claim.adopt.is_empty() {
         return Ok(own);
@@ -144,7 +145,7 @@ pub async fn adopt_and_release<T: Object>(
             metadata["finalizers"] = json!(finalizers);
         }
         let patch = Patch::Strategic(json!({ "metadata": metadata }));
-        match client.patch::<Value>(key, &meta.namespace, &meta.name, None, patch).await {
+        match client.patch::<()>(key, &meta.namespace, &meta.name, None, patch).await {
             Ok(_) => own.push(object),
             // The orphan was deleted, or recreated with the same name.
             Err(error) if error.is_not_found() || error.status().is_some_and(|status| status.code == 422) => {}
@@ -171,12 +172,23 @@ pub fn from_template(template: &Value, owner: Owner<'_>) -> Value {
     pod
 }
 
+/// The only part of a create response that is decoded.
+#[derive(Deserialize)]
+struct Created {
+    metadata: GeneratedName,
+}
+
+#[derive(Deserialize)]
+struct GeneratedName {
+    name: String,
+}
+
 /// Creates a pod and waits briefly for it to appear in `cache`. Until then, the creation is tracked as a pending expectation of
 /// the owner.
 pub async fn create(context: &BaseContext, cache: &SharedInformer<Pod>, owner: Owner<'_>, pod: &Value) -> Result<(), Error> {
     let namespace = &owner.meta.namespace;
     let pending = context.expectations.expect_create(owner.meta);
-    match context.client().create::<Bare>(PODS, namespace, pod).await {
+    match context.client().create::<Created>(PODS, namespace, pod).await {
         Ok(made) => {
             pending.confirm();
             let name = made.metadata.name;

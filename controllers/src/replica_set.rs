@@ -182,8 +182,8 @@ async fn report(context: &BaseContext, key: ResourceKey, set: &Workload, mut sta
     }
     let meta = &set.metadata;
     let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
-    let written = context.client().patch::<Value>(key, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
-    run::ignore_not_found(written.await.map(drop))
+    let written = context.client().patch::<()>(key, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
+    run::ignore_not_found(written.await)
 }
 
 /// Pods of the sets that belong to the same owner.

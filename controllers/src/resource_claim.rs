@@ -168,9 +168,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if settled.is_unprotected {
         let finalizers: Vec<_> = claim.metadata.finalizers.iter().filter(|name| *name != FINALIZER).collect();
         let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version, "finalizers": finalizers } }));
-        ignore_not_found(
-            context.client().patch::<Value>(RESOURCE_CLAIMS, &key.namespace, &key.name, None, patch).await.map(drop),
-        )?;
+        ignore_not_found(context.client().patch::<()>(RESOURCE_CLAIMS, &key.namespace, &key.name, None, patch).await)?;
     }
     if settled.should_delete {
         let options = DeleteOptions::with_uid(&claim.metadata.uid);
@@ -249,8 +247,8 @@ async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
     if !made.is_empty() {
         let patch = json!({ "metadata": { "uid": pod.metadata.uid }, "status": { "resourceClaimStatuses": made } });
-        let patched = context.client().patch::<Value>(PODS, &key.namespace, &key.name, Some("status"), Patch::Strategic(patch));
-        ignore_not_found(patched.await.map(drop))?;
+        let patched = context.client().patch::<()>(PODS, &key.namespace, &key.name, Some("status"), Patch::Strategic(patch));
+        ignore_not_found(patched.await)?;
     }
     if !pod.spec.node_name.is_empty() {
         reserve(&context, &pod).await?;
@@ -326,7 +324,7 @@ async fn reserve(context: &Context, pod: &Pod) -> Result<(), Error> {
         let users: Vec<_> = claim.status.reserved_for.iter().chain([&own]).collect();
         let version = &claim.metadata.resource_version;
         let patch = json!({ "metadata": { "resourceVersion": version }, "status": { "reservedFor": users } });
-        context.client().patch::<Value>(RESOURCE_CLAIMS, &key.namespace, &key.name, Some("status"), Patch::Merge(patch)).await?;
+        context.client().patch::<()>(RESOURCE_CLAIMS, &key.namespace, &key.name, Some("status"), Patch::Merge(patch)).await?;
     }
     Ok(())
 }

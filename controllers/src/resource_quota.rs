@@ -147,7 +147,7 @@ async fn count(client: &Client, key: &ObjectKey) -> Result<(), Error> {
     let measured = |name: &str| counted.iter().any(|(group, plural)| Evaluator::new(group, plural).measures(name));
     if let Some(status) = quota::quota_status(&quota, &total, measured) {
         quota["status"] = status;
-        client.update_status::<Value>(RESOURCE_QUOTAS, &key.namespace, &key.name, &quota).await?;
+        client.update_status::<()>(RESOURCE_QUOTAS, &key.namespace, &key.name, &quota).await?;
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use kontiki_api::resources::{CONFIG_MAPS, SERVICE_ACCOUNTS};
 use kontiki_client::{Error, Patch, reflector::ObjectKey};
 use kontiki_host::reload::POLL;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -83,7 +83,7 @@ async fn create_service_account(context: &Context, namespace: &str) -> Result<()
         return Ok(());
     }
     let account = json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": { "name": ACCOUNT } });
-    exists(context.client().create::<Value>(SERVICE_ACCOUNTS, namespace, &account).await)
+    exists(context.client().create::<()>(SERVICE_ACCOUNTS, namespace, &account).await)
 }
 
 async fn publish_root_ca(context: &Context, name: &str) -> Result<(), Error> {
@@ -94,7 +94,7 @@ async fn publish_root_ca(context: &Context, name: &str) -> Result<(), Error> {
         Some(found) if found.data.certificate == *certificate => {}
         Some(_) => {
             let patch = Patch::Merge(json!({ "data": { KEY: certificate } }));
-            client.patch::<Value>(CONFIG_MAPS, name, ROOT_CA, None, patch).await?;
+            client.patch::<()>(CONFIG_MAPS, name, ROOT_CA, None, patch).await?;
         }
         None => {
             let description = "Contains a CA bundle that can be used to verify the kube-apiserver when using internal endpoints such as the internal service IP or kubernetes.default.svc. No other usage is guaranteed across distributions of Kubernetes clusters.";
@@ -104,14 +104,14 @@ async fn publish_root_ca(context: &Context, name: &str) -> Result<(), Error> {
                 "metadata": { "name": ROOT_CA, "annotations": { "kubernetes.io/description": description } },
                 "data": BTreeMap::from([(KEY, certificate)]),
             });
-            exists(client.create::<Value>(CONFIG_MAPS, name, &map).await)?;
+            exists(client.create::<()>(CONFIG_MAPS, name, &map).await)?;
         }
     }
     Ok(())
 }
 
 /// Treats AlreadyExists (a concurrent create) and a terminating namespace as success.
-fn exists(created: Result<Value, Error>) -> Result<(), Error> {
+fn exists(created: Result<(), Error>) -> Result<(), Error> {
     match created {
         Err(error) if !error.is_already_exists() && !error.is_namespace_terminating() => Err(error),
         _ => Ok(()),
@@ -120,6 +120,8 @@ fn exists(created: Result<Value, Error>) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
     use crate::testing;
 

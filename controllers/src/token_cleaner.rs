@@ -181,7 +181,7 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
             tracing::info!(namespace, name, "invalidating unused legacy ServiceAccount token");
             let labels = json!({ INVALID_SINCE: day.to_string() });
             let patch = Patch::Merge(json!({ "metadata": { "uid": meta::uid(secret), "labels": labels } }));
-            ignore_not_found(client.patch::<Value>(SECRETS, namespace, name, None, patch).await.map(drop))
+            ignore_not_found(client.patch::<()>(SECRETS, namespace, name, None, patch).await)
         }
         Action::Delete => {
             tracing::info!(namespace, name, "deleting unused legacy ServiceAccount token");

@@ -24,7 +24,7 @@ const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum number of retries after 429 responses.
 const RETRIES_MAX: u32 = 10;
 
-/// A client of one cluster with one identity. Cheap to clone.
+/// A client of one cluster with one identity. Cheap to clone. A response of type `()` is not parsed.
 ///
 /// ```no_run
 /// # async fn example(client: kontiki_client::Client) -> Result<(), kontiki_client::Error> {
@@ -229,6 +229,11 @@ impl Client {
         body: Bytes,
     ) -> Result<T, Error> {
         let bytes = self.request(method, path.clone(), content_type, body).await?;
+        if size_of::<T>() == 0
+            && let Ok(discarded) = T::deserialize(serde_json::Value::Null)
+        {
+            return Ok(discarded);
+        }
         serde_json::from_slice(&bytes).map_err(|error| Error::Decode { path, message: error.to_string() })
     }
 
@@ -360,6 +365,11 @@ mod tests {
             let answer = client.get::<String>(PODS, namespace, name).await;
             assert!(matches!(answer, Err(Error::Encode { .. })), "{answer:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn discarded_response_is_not_parsed() {
+        Client::new(Arc::new(Echo), "test").get::<()>(PODS, "n", "p").await.unwrap();
     }
 
     #[tokio::test]

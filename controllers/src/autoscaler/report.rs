@@ -80,6 +80,6 @@ impl Report<'_> {
                 want["lastScaleTime"] = json!(second(self.now));
             }
         }
-        write_status(self.context, HORIZONTAL_POD_AUTOSCALERS, meta, &self.autoscaler.status, &want).await.map(drop)
+        write_status(self.context, HORIZONTAL_POD_AUTOSCALERS, meta, &self.autoscaler.status, &want).await
     }
 }

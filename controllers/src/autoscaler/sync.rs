@@ -175,7 +175,7 @@ async fn decide(report: &mut Report<'_>, memory: &HpaStates, scale: &Scale, past
 async fn rescale(report: &mut Report<'_>, resource: ResourceKey, replicas: i64, why: &str) -> bool {
     let (autoscaler, patch) = (report.autoscaler, Patch::Merge(json!({ "spec": { "replicas": replicas } })));
     let (namespace, name) = (&autoscaler.metadata.namespace, &autoscaler.spec.scale_target_ref.name);
-    match report.context.client().patch::<Value>(resource, namespace, name, Some("scale"), patch).await {
+    match report.context.client().patch::<()>(resource, namespace, name, Some("scale"), patch).await {
         Ok(_) => {
             report.record_event(EventType::Normal, "SuccessfulRescale", format!("New size: {replicas}; reason: {why}"));
             let words = format!("the HPA controller was able to update the target scale to {replicas}");

@@ -78,7 +78,7 @@ async fn reconcile(client: &Client, signers: &Signers, object: &Value) -> Result
             Err(error @ SignerError::Expired(_)) => return Err(Error::Configuration(error.to_string())),
             Err(error) => add_condition(&mut object, "Failed", "SignerValidationFailure", &error.to_string(), now),
         }
-        client.update_status::<Value>(CERTIFICATE_SIGNING_REQUESTS, "", name, &object).await?;
+        client.update_status::<()>(CERTIFICATE_SIGNING_REQUESTS, "", name, &object).await?;
     }
     Ok(Some(CLEAN_PERIOD))
 }
@@ -107,7 +107,7 @@ async fn approve(client: &Client, name: &str, object: &Value, now: Timestamp) ->
             let mut object = object.clone();
             add_condition(&mut object, "Approved", "AutoApproved", message, now);
             let key = CERTIFICATE_SIGNING_REQUESTS;
-            client.update_subresource::<Value>(key, "", name, "approval", &object).await?;
+            client.update_subresource::<()>(key, "", name, "approval", &object).await?;
             return Ok(CLEAN_PERIOD);
         }
     }

@@ -165,9 +165,8 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     if status::differs(&set.status, &status) {
         let meta = &set.metadata;
         let patch = json!({ "metadata": { "uid": uid, "resourceVersion": meta.resource_version }, "status": status });
-        let written =
-            context.client().patch::<Value>(DAEMON_SETS, &key.namespace, &key.name, Some("status"), Patch::Merge(patch));
-        run::ignore_not_found(written.await.map(drop))?;
+        let written = context.client().patch::<()>(DAEMON_SETS, &key.namespace, &key.name, Some("status"), Patch::Merge(patch));
+        run::ignore_not_found(written.await)?;
     }
     acted?;
     let live: Vec<_> = pods.values().flatten().map(|pod| pod.metadata.label(REVISION_HASH).to_owned()).collect();

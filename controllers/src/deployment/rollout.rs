@@ -211,7 +211,7 @@ impl Rollout<'_> {
         }
         // Use the status subresource: changing an annotation on the main resource increments the generation.
         let patch = Patch::Merge(json!({ "metadata": { "annotations": { REVISION: number.to_string() } } }));
-        self.context.client().patch::<Value>(DEPLOYMENTS, &meta.namespace, &meta.name, Some("status"), patch).await.map(drop)
+        self.context.client().patch::<()>(DEPLOYMENTS, &meta.namespace, &meta.name, Some("status"), patch).await
     }
 
     async fn scale(&mut self, set: &Arc<Workload>, replicas: i64, bounds: Bounds) -> Result<(), Error> {

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use self::arrange::{Arrangement, Group};
 use crate::{
     context::{BaseContext, context},
-    model::{Labels, Meta, Pod, objects},
+    model::{Bare, Labels, Meta, Pod, objects},
     node_lifecycle::Node,
     pod_control::{Owner, reference},
     run::{self, Reconciled, ignore_not_found, wait_for_cache},
@@ -327,7 +327,7 @@ pub async fn write(
             "metadata": { "resourceVersion": meta.resource_version, "labels": labels, "annotations": annotations },
             "endpoints": endpoints,
         });
-        let written = client.patch::<Slice>(ENDPOINT_SLICES, namespace, &meta.name, None, Patch::Merge(patch)).await;
+        let written = client.patch::<Bare>(ENDPOINT_SLICES, namespace, &meta.name, None, Patch::Merge(patch)).await;
         match written {
             Ok(slice) => {
                 (frame.changed)("update");
@@ -352,7 +352,7 @@ pub async fn write(
             "endpoints": endpoints,
             "ports": ports,
         });
-        let made: Slice = client.create(ENDPOINT_SLICES, namespace, &body).await?;
+        let made: Bare = client.create(ENDPOINT_SLICES, namespace, &body).await?;
         (frame.changed)("create");
         // Wait for the cache, or the next reconcile would create the slice again.
         wait_for_cache(|| cache.get(namespace, &made.metadata.name).is_some()).await;

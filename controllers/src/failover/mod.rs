@@ -177,13 +177,13 @@ impl Failover {
     async fn set_taint(&self, node: &Node, taint: Option<Taint>) -> Result<(), Error> {
         let taints: Vec<_> = node.spec.taints.iter().filter(|taint| taint.key != TAINT).chain(&taint).collect();
         let patch = json!({ "metadata": { "resourceVersion": node.metadata.resource_version }, "spec": { "taints": taints } });
-        self.context.client().patch::<Value>(NODES, "", &node.metadata.name, None, Patch::Merge(patch)).await.map(drop)
+        self.context.client().patch::<()>(NODES, "", &node.metadata.name, None, Patch::Merge(patch)).await
     }
 
     async fn patch_condition(&self, node: &Node, condition: Value) -> Result<(), Error> {
         let patch =
             Patch::Strategic(json!({ "metadata": { "uid": node.metadata.uid }, "status": { "conditions": [condition] } }));
-        self.context.client().patch::<Value>(NODES, "", &node.metadata.name, Some("status"), patch).await.map(drop)
+        self.context.client().patch::<()>(NODES, "", &node.metadata.name, Some("status"), patch).await
     }
 }
 

@@ -315,9 +315,7 @@ impl Collector {
         metadata["uid"] = json!(meta.uid);
         metadata["resourceVersion"] = json!(meta.resource_version);
         let patch = Patch::Merge(json!({ "metadata": metadata }));
-        ignore_not_found(
-            self.context.client().patch::<Value>(*node.key, &meta.namespace, &meta.name, None, patch).await.map(drop),
-        )
+        ignore_not_found(self.context.client().patch::<()>(*node.key, &meta.namespace, &meta.name, None, patch).await)
     }
 
     async fn release(&self, node: &Node, finalizer: &str) -> Result<(), Error> {

@@ -17,7 +17,7 @@ use super::{
     status::settle,
 };
 use crate::{
-    conditional_write::write_status,
+    conditional_write::write_status_returning,
     indexers,
     job::Context,
     metrics,
@@ -118,9 +118,8 @@ async fn write(context: &Context, job: &Job, have: &Value, status: &JobStatus, v
         }
     }
     let meta = crate::model::Meta { resource_version: version.to_owned(), ..job.metadata.clone() };
-    let written = write_status(context, JOBS, &meta, have, &want).await?;
-    let fresh = written.and_then(|object| Some(object["metadata"]["resourceVersion"].as_str()?.to_owned()));
-    Ok(fresh.unwrap_or_else(|| version.to_owned()))
+    let written = write_status_returning::<crate::model::Bare>(context, JOBS, &meta, have, &want).await?;
+    Ok(written.map_or_else(|| version.to_owned(), |job| job.metadata.resource_version))
 }
 
 fn record_finished(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan, status: &JobStatus) {
@@ -197,7 +196,7 @@ pub(super) fn body(job: &Job, owner: Owner<'_>, seat: NewPod) -> Value {
 async fn untrack(context: &Context, pod: &Pod) -> Result<(), Error> {
     let meta = &pod.metadata;
     let patch = Patch::Strategic(json!({ "metadata": { "uid": meta.uid, "$deleteFromPrimitiveList/finalizers": [TRACKING] } }));
-    ignore_not_found(context.client().patch::<Value>(PODS, &meta.namespace, &meta.name, None, patch).await.map(drop))
+    ignore_not_found(context.client().patch::<()>(PODS, &meta.namespace, &meta.name, None, patch).await)
 }
 
 /// Removes the tracking finalizer from pods. Returns the UIDs for which the cache confirms the removal.

@@ -194,7 +194,7 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
     if let Some(conditions) = grace_left.is_none().then(|| health::unknown(&node, now)).flatten() {
         let version = &node.metadata.resource_version;
         let patch = json!({ "metadata": { "resourceVersion": version }, "status": { "conditions": conditions } });
-        client.patch::<Value>(NODES, "", &key.name, Some("status"), Patch::Merge(patch)).await?;
+        client.patch::<()>(NODES, "", &key.name, Some("status"), Patch::Merge(patch)).await?;
         let message = format!("Node {} status is now: NodeNotReady", key.name);
         context.recorder.by("node-controller").event(
             &reference(&node.metadata, NODES),
@@ -212,7 +212,7 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
     if let Some(taints) = health::taints(&node, eviction, now) {
         let version = &node.metadata.resource_version;
         let patch = json!({ "metadata": { "resourceVersion": version }, "spec": { "taints": taints } });
-        client.patch::<Value>(NODES, "", &key.name, None, Patch::Merge(patch)).await?;
+        client.patch::<()>(NODES, "", &key.name, None, Patch::Merge(patch)).await?;
         if eviction == Eviction::Begins {
             crate::metrics::node_evicted(zones::zone(&node));
         }
@@ -247,9 +247,7 @@ async fn not_ready(context: &Context, pod: &Pod, now: Timestamp) -> Result<(), E
     }
     let meta = &pod.metadata;
     let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": { "conditions": conditions } });
-    ignore_not_found(
-        context.client().patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await.map(drop),
-    )?;
+    ignore_not_found(context.client().patch::<()>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await)?;
     context.recorder.by("node-controller").event(&reference(meta, PODS), EventType::Warning, "NodeNotReady", "Node is not ready");
     Ok(())
 }

@@ -129,9 +129,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         Patch::Merge(json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version, "finalizers": list } }))
     };
     let own: Vec<&str> = cidr.metadata.finalizers.iter().map(String::as_str).collect();
-    let patch = async |list| {
-        ignore_not_found(context.client().patch::<Value>(SERVICE_CIDRS, "", &key.name, None, finalizers(list)).await.map(drop))
-    };
+    let patch =
+        async |list| ignore_not_found(context.client().patch::<()>(SERVICE_CIDRS, "", &key.name, None, finalizers(list)).await);
     let mut found = conditions(&cidr.status);
     if let Some(since) = cidr.metadata.deletion_timestamp {
         if !has {

@@ -17,7 +17,7 @@ use kontiki_client::{
     DeleteOptions, Error,
     events::{EventType, ObjectReference},
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{ALLOCATOR, IpAddress, MANAGED_BY, ServiceCidr, contains};
 use crate::{endpoint_slice::Service, model::Meta, pod_control::reference, run::ignore_not_found, service_cidrs::Context};
@@ -213,7 +213,7 @@ async fn act(context: &Context, finding: &Finding) -> Result<(), Error> {
             "metadata": { "name": address, "labels": { FAMILY: family(address), MANAGED_BY: ALLOCATOR } },
             "spec": { "parentRef": { "resource": "services", "namespace": namespace, "name": name } },
         });
-        client.create::<Value>(IP_ADDRESSES, "", &object).await.map(drop)
+        client.create::<()>(IP_ADDRESSES, "", &object).await
     };
     match &finding.act {
         Repair::Nothing => Ok(()),

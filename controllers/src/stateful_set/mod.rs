@@ -151,8 +151,8 @@ async fn report(context: &Context, set: &StatefulSet, names: (&str, &str), colli
     if status::differs(&set.status, &status) {
         let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
         let written =
-            context.client().patch::<Value>(STATEFUL_SETS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
-        ignore_not_found(written.await.map(drop))?;
+            context.client().patch::<()>(STATEFUL_SETS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
+        ignore_not_found(written.await)?;
     }
     Ok(status)
 }
@@ -280,7 +280,7 @@ async fn ensure_claims(context: &Context, set: &StatefulSet, owner: Owner<'_>, n
             continue;
         }
         let what = format!("Claim {name} Pod {}-{number}", set.metadata.name);
-        match context.client().create::<Value>(PERSISTENT_VOLUME_CLAIMS, namespace, &body).await {
+        match context.client().create::<()>(PERSISTENT_VOLUME_CLAIMS, namespace, &body).await {
             Ok(_) => {
                 let message = format!("Create {what} in StatefulSet {} success", set.metadata.name);
                 owner.record_event(context, EventType::Normal, "SuccessfulCreate", message);
@@ -309,7 +309,7 @@ async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
     if meta.label(POD_NAME) != meta.name {
         let labels = json!({ POD_NAME: meta.name, POD_INDEX: number.to_string() });
         let patch = Patch::Merge(json!({ "metadata": { "uid": meta.uid, "labels": labels } }));
-        ignore_not_found(client.patch::<Value>(PODS, &meta.namespace, &meta.name, None, patch).await.map(drop))?;
+        ignore_not_found(client.patch::<()>(PODS, &meta.namespace, &meta.name, None, patch).await)?;
     }
     for (name, _) in claims::names(set, number) {
         let Some(claim) = context.claims.get(&meta.namespace, &name) else { continue };
@@ -328,7 +328,7 @@ async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
         }
         let version = &claim.metadata.resource_version;
         let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version, "ownerReferences": owners } }));
-        ignore_not_found(client.patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &name, None, patch).await.map(drop))?;
+        ignore_not_found(client.patch::<()>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &name, None, patch).await)?;
         // Wait for the cache, or the next reconcile would see stale owners.
         wait_for_cache(|| context.claims.get(&meta.namespace, &name).is_none_or(|now| now.metadata.resource_version != *version))
             .await;

@@ -234,13 +234,13 @@ async fn write_checkpoint(
     let spec = json!({ "vpaObjectName": metadata.name, "containerName": container });
     let fields = [("/metadata/ownerReferences", &owners), ("/spec", &spec), ("/status", &status)];
     let patch = json!(fields.map(|(path, value)| json!({ "op": "add", "path": path, "value": value })));
-    match client.patch::<Value>(CHECKPOINTS, namespace, &name, None, Patch::Json(patch)).await {
+    match client.patch::<()>(CHECKPOINTS, namespace, &name, None, Patch::Json(patch)).await {
         Err(error) if error.is_not_found() => {
             let metadata = json!({ "name": name, "ownerReferences": owners });
             let object = json!({
                 "apiVersion": api_version, "kind": CHECKPOINTS.kind, "metadata": metadata, "spec": spec, "status": status,
             });
-            client.create::<Value>(CHECKPOINTS, namespace, &object).await.map(drop)
+            client.create::<()>(CHECKPOINTS, namespace, &object).await
         }
         result => result.map(drop),
     }

@@ -84,11 +84,11 @@ pub(super) async fn reconcile(controller: Arc<Controller>, _: ObjectKey) -> Reco
     let wanted = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name }, "data": { "reason": reason } });
     match current {
         None => {
-            client.create::<Value>(CONFIG_MAPS, namespace, &wanted).await?;
+            client.create::<()>(CONFIG_MAPS, namespace, &wanted).await?;
             tracing::info!("{reason}");
         }
         Some(current) if current["data"] != wanted["data"] => {
-            client.update::<Value>(CONFIG_MAPS, namespace, name, &wanted).await?;
+            client.update::<()>(CONFIG_MAPS, namespace, name, &wanted).await?;
         }
         Some(_) => {}
     }

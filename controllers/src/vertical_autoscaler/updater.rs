@@ -151,7 +151,7 @@ impl Round<'_> {
         let mut patch = json!({ "metadata": { "uid": pod.metadata.uid }, "spec": { "containers": containers } });
         sizing::apply(&mut patch, &update.sizes);
         let (client, metadata) = (self.controller.context.client(), &pod.metadata);
-        match client.patch::<Value>(PODS, &metadata.namespace, &metadata.name, Some("resize"), Patch::Strategic(patch)).await {
+        match client.patch::<()>(PODS, &metadata.namespace, &metadata.name, Some("resize"), Patch::Strategic(patch)).await {
             Ok(_) => {
                 if restarts {
                     self.has_restarted = true;
@@ -203,7 +203,7 @@ impl Round<'_> {
             "deleteOptions": { "preconditions": { "uid": metadata.uid }, "dryRun": dry_run },
         });
         let client = self.controller.context.client();
-        client.create_subresource::<Value>(PODS, &metadata.namespace, &metadata.name, "eviction", &eviction).await.map(drop)
+        client.create_subresource::<()>(PODS, &metadata.namespace, &metadata.name, "eviction", &eviction).await
     }
 
     /// Charges the quotas for the replacement pod's full resources, because the evicted pod still counts towards quota until it

@@ -175,8 +175,8 @@ async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKe
         ClaimStep::Classify(class) => {
             let meta = json!({ "uid": claim.metadata.uid, "resourceVersion": claim.metadata.resource_version });
             let patch = Patch::Merge(json!({ "metadata": meta, "spec": { "storageClassName": class } }));
-            let written = context.client().patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &key.name, None, patch);
-            ignore_not_found(written.await.map(drop))?;
+            let written = context.client().patch::<()>(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &key.name, None, patch);
+            ignore_not_found(written.await)?;
         }
         ClaimStep::Provision(provisioner) => {
             unbound(&context, &claim, "Pending").await?;
@@ -191,7 +191,7 @@ async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKe
                 ignore_not_found(
                     context
                         .client()
-                        .patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &key.name, None, patch)
+                        .patch::<()>(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &key.name, None, patch)
                         .await
                         .map(drop),
                 )?;
@@ -223,7 +223,7 @@ fn waiting_for(pods: &[Arc<Pod>]) -> Option<String> {
 /// Sets a claim's phase and clears the status fields that come from a bound volume.
 async fn unbound(context: &Context, claim: &Claim, phase: &str) -> Result<(), Error> {
     let want = json!({ "phase": phase, "accessModes": null, "capacity": null, "currentVolumeAttributesClassName": null });
-    write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &want).await.map(drop)
+    write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &want).await
 }
 
 /// Writes the binding to the volume before the claim, so that two claims never get the same volume.
@@ -267,7 +267,7 @@ async fn bind(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), E
     if fresh.status["phase"] == "Pending" {
         want["currentVolumeAttributesClassName"] = json!(volume.spec.volume_attributes_class_name);
     }
-    write_status(context, PERSISTENT_VOLUME_CLAIMS, &fresh.metadata, &fresh.status, &want).await.map(drop)
+    write_status(context, PERSISTENT_VOLUME_CLAIMS, &fresh.metadata, &fresh.status, &want).await
 }
 
 async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconciled {
@@ -305,9 +305,7 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
                 "metadata": { "resourceVersion": volume.metadata.resource_version, "annotations": { BOUND_BY_CONTROLLER: null } },
                 "spec": { "claimRef": if by_hand { json!({ "uid": null }) } else { Value::Null } },
             });
-            ignore_not_found(
-                context.client().patch::<Value>(PERSISTENT_VOLUMES, "", &key.name, None, Patch::Merge(patch)).await.map(drop),
-            )?;
+            ignore_not_found(context.client().patch::<()>(PERSISTENT_VOLUMES, "", &key.name, None, Patch::Merge(patch)).await)?;
         }
     }
     Ok(None)

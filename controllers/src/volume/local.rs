@@ -108,9 +108,9 @@ fn grown(claim: &Claim, volume: &Volume) -> Option<Value> {
 async fn grow(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), Error> {
     let Some(capacity) = grown(claim, volume) else { return Ok(()) };
     let patch = Patch::Merge(json!({ "metadata": { "uid": volume.metadata.uid }, "spec": { "capacity": capacity } }));
-    context.client().patch::<Value>(PERSISTENT_VOLUMES, "", &volume.metadata.name, None, patch).await?;
+    context.client().patch::<()>(PERSISTENT_VOLUMES, "", &volume.metadata.name, None, patch).await?;
     let want = json!({ "capacity": capacity });
-    write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &want).await.map(drop)
+    write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &want).await
 }
 
 async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
@@ -161,7 +161,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         }
     };
     volume["spec"]["local"] = json!({ "path": path });
-    match context.client().create::<Value>(PERSISTENT_VOLUMES, "", &volume).await {
+    match context.client().create::<()>(PERSISTENT_VOLUMES, "", &volume).await {
         Err(error) if !error.is_already_exists() => {
             fail(&error.to_string());
             return Err(error);
@@ -178,8 +178,8 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 async fn refuse_node(context: &Context, claim: &Claim) -> Reconciled {
     let meta = &claim.metadata;
     let patch = Patch::Merge(json!({ "metadata": { "uid": meta.uid, "annotations": { SELECTED_NODE: null } } }));
-    let patched = context.client().patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &meta.name, None, patch);
-    ignore_not_found(patched.await.map(drop)).map(|()| None)
+    let patched = context.client().patch::<()>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &meta.name, None, patch);
+    ignore_not_found(patched.await).map(|()| None)
 }
 
 /// Calls a node's kubelet to create a volume's directory, and returns its path.

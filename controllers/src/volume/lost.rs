@@ -107,5 +107,5 @@ async fn set_condition(context: &Context, claim: &Claim, loss: Option<(&'static 
         context.recorder.by("persistentvolume-controller").event(&object, EventType::Warning, LOST_CONDITION, message);
     }
     let wanted = json!({ "conditions": Some(conditions).filter(|conditions| !conditions.is_empty()) });
-    write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &wanted).await.map(drop)
+    write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &wanted).await
 }

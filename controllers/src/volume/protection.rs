@@ -9,7 +9,7 @@ use futures::future::{BoxFuture, join_all};
 use kontiki_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, ResourceKey, VOLUME_ATTRIBUTES_CLASSES};
 use kontiki_client::{Error, ListParams, Patch, events::EventType, reflector::ObjectKey};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -189,7 +189,7 @@ fn class_of_volume(volume: &Volume) -> Option<&str> {
 pub async fn write(context: &BaseContext, key: ResourceKey, meta: &Meta, finalizers: Option<Vec<String>>) -> Result<(), Error> {
     let Some(finalizers) = finalizers else { return Ok(()) };
     let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": meta.resource_version, "finalizers": finalizers } }));
-    ignore_not_found(context.client().patch::<Value>(key, &meta.namespace, &meta.name, None, patch).await.map(drop))
+    ignore_not_found(context.client().patch::<()>(key, &meta.namespace, &meta.name, None, patch).await)
 }
 
 /// Starts the controller that creates PVCs for generic ephemeral volumes.
@@ -235,7 +235,7 @@ async fn reconcile_ephemeral(context: Arc<Context>, key: ObjectKey) -> Reconcile
             },
             "spec": template["spec"],
         });
-        match context.client().create::<Value>(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &body).await {
+        match context.client().create::<()>(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &body).await {
             Err(error) if !error.is_already_exists() && !error.is_namespace_terminating() => {
                 warn(format!("create PVC {name}: {error}"));
                 return Err(error);
@@ -248,6 +248,8 @@ async fn reconcile_ephemeral(context: Arc<Context>, key: ObjectKey) -> Reconcile
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
     use crate::testing;
 

@@ -100,7 +100,7 @@ pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: wat
                 continue;
             };
             let patch = Patch::Strategic(patch(&uid, uid != target.uid, status.clone()));
-            match target.client.patch::<Value>(PODS, &target.namespace, &target.name, Some("status"), patch).await {
+            match target.client.patch::<()>(PODS, &target.namespace, &target.name, Some("status"), patch).await {
                 Ok(_) => {
                     sent.send_replace(status);
                     pause = RETRY.0;

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use kontiki_api::resources::{NODES, PODS, ResourceKey};
 use kontiki_client::{Client, Error, Patch};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
     model::{
@@ -69,7 +69,7 @@ pub async fn request_volumes(client: &Client, node: &str, plan: &Plan) -> Result
     for claim in &plan.provision {
         let meta = &claim.metadata;
         let patch = json!({ "metadata": { "uid": meta.uid, "annotations": { SELECTED_NODE: node } } });
-        client.patch::<Value>(CLAIMS, &meta.namespace, &meta.name, None, Patch::Merge(patch)).await?;
+        client.patch::<()>(CLAIMS, &meta.namespace, &meta.name, None, Patch::Merge(patch)).await?;
     }
     Ok(())
 }
@@ -100,7 +100,7 @@ async fn set_claim_ref(client: &Client, claim: &Claim, volume: &Volume) -> Resul
     if !volume.belongs_to(claim) {
         patch["metadata"]["annotations"] = json!({ "pv.kubernetes.io/bound-by-controller": "yes" });
     }
-    client.patch::<Value>(VOLUMES, "", &volume.metadata.name, None, Patch::Merge(patch)).await?;
+    client.patch::<()>(VOLUMES, "", &volume.metadata.name, None, Patch::Merge(patch)).await?;
     Ok(())
 }
 
@@ -145,6 +145,6 @@ pub async fn pod(client: &Client, pod: &Arc<Pod>, node: &str) -> Result<(), Bind
         "metadata": { "name": meta.name, "namespace": meta.namespace, "uid": meta.uid },
         "target": { "apiVersion": "v1", "kind": "Node", "name": node },
     });
-    client.create_subresource::<Value>(PODS, &meta.namespace, &meta.name, "binding", &binding).await?;
+    client.create_subresource::<()>(PODS, &meta.namespace, &meta.name, "binding", &binding).await?;
     Ok(())
 }

@@ -137,13 +137,13 @@ impl Sink {
         let namespace = if occurrence.object.namespace.is_empty() { "default" } else { &occurrence.object.namespace };
         if correlated.count > 1 {
             let patch = json!({ "count": correlated.count, "lastTimestamp": time(at), "message": correlated.message });
-            match self.client.patch::<Value>(EVENTS, namespace, &correlated.name, None, Patch::Merge(patch)).await {
+            match self.client.patch::<()>(EVENTS, namespace, &correlated.name, None, Patch::Merge(patch)).await {
                 // The Event has expired or was never sent, so create it.
                 Err(error) if error.is_not_found() => {}
                 result => return result.map(drop),
             }
         }
-        self.client.create::<serde::de::IgnoredAny>(EVENTS, namespace, &self.event(occurrence, &correlated, at)).await.map(drop)
+        self.client.create::<()>(EVENTS, namespace, &self.event(occurrence, &correlated, at)).await
     }
 
     fn event(&self, occurrence: &Occurrence, correlated: &CorrelatedEvent, at: Timestamp) -> Value {

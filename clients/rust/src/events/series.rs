@@ -163,13 +163,13 @@ impl Sink {
         let namespace = if regarding.namespace.is_empty() { "default" } else { &regarding.namespace };
         if let Some(series) = series(pending) {
             let (name, patch) = (name(&regarding.name, pending.first), json!({ "series": series }));
-            match self.client.patch::<Value>(EVENTS_V1, namespace, &name, None, Patch::Strategic(patch)).await {
+            match self.client.patch::<()>(EVENTS_V1, namespace, &name, None, Patch::Strategic(patch)).await {
                 // The Event has expired or was never sent, so create it.
                 Err(error) if error.is_not_found() => {}
                 result => return result.map(drop),
             }
         }
-        self.client.create::<serde::de::IgnoredAny>(EVENTS_V1, namespace, &self.event(pending)).await.map(drop)
+        self.client.create::<()>(EVENTS_V1, namespace, &self.event(pending)).await
     }
 
     fn event(&self, pending: &PendingEvent) -> Value {

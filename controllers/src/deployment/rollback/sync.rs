@@ -109,5 +109,5 @@ async fn roll_back(
     Condition::set(&mut conditions, CONDITION, "True", &failure.reason, message, Timestamp::now());
     let version = &changed.metadata.resource_version;
     let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version }, "status": { "conditions": conditions } }));
-    client.patch::<Value>(DEPLOYMENTS, &meta.namespace, &meta.name, Some("status"), patch).await.map(drop)
+    client.patch::<()>(DEPLOYMENTS, &meta.namespace, &meta.name, Some("status"), patch).await
 }

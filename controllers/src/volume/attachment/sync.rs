@@ -308,7 +308,7 @@ async fn attach(context: &Context, volume: &Volume, node: &str) -> Result<(), Er
             "attacher": source.driver, "nodeName": node, "source": { "persistentVolumeName": volume.metadata.name },
         },
     });
-    match context.client().create::<Value>(VOLUME_ATTACHMENTS, "", &attachment).await {
+    match context.client().create::<()>(VOLUME_ATTACHMENTS, "", &attachment).await {
         Err(error) if !error.is_already_exists() => return Err(error),
         _ => {}
     }
@@ -326,7 +326,7 @@ async fn update_node_status(context: &Context, node: &Node, attached: &[String])
     let list: Vec<Value> = attached.iter().map(|name| json!({ "name": name, "devicePath": "" })).collect();
     let status = json!({ "volumesAttached": Some(list).filter(|list| !list.is_empty()) });
     let patch = Patch::Merge(json!({ "metadata": { "uid": node.metadata.uid }, "status": status }));
-    ignore_not_found(context.client().patch::<Value>(NODES, "", &node.metadata.name, Some("status"), patch).await.map(drop))?;
+    ignore_not_found(context.client().patch::<()>(NODES, "", &node.metadata.name, Some("status"), patch).await)?;
     let is_shown = |node: Arc<Node>| node.status.volumes_attached.iter().map(|volume| &volume.name).eq(attached);
     // Wait for the cache, or the next sync would repeat the events.
     wait_for_cache(|| context.nodes.get("", &node.metadata.name).is_none_or(is_shown)).await;
