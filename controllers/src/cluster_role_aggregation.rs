@@ -60,7 +60,7 @@ async fn reconcile(client: &Client, roles: &[Arc<ClusterRole>]) -> Result<Option
         // The precondition protects against a concurrent edit that gave the role its own rules.
         let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": role.resource_version }, "rules": rules }));
         let written = client.patch::<()>(CLUSTER_ROLES, "", &role.name, None, patch).await;
-        result = crate::run::ignore_not_found(written.map(drop)).and(result);
+        result = crate::run::ignore_not_found(written).and(result);
     }
     result
 }

@@ -114,12 +114,12 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint");
     run::enqueue_changed(&context.services, &queue);
-    let add = Arc::clone(&queue);
-    endpoint_slice::on_services_of_pods(&context.services, &context.pods, move |key| add.add(key));
-    let add = Arc::clone(&queue);
+    let (add, pods) = (Arc::clone(&queue), Arc::clone(&context.pods));
+    let enqueue = move |key| add.add_after(key, run::batch_period(pods.count()));
+    endpoint_slice::on_services_of_pods(&context.services, &context.pods, enqueue.clone());
     context.endpoints.on_version(move |endpoints| {
         if endpoints.metadata.label(MANAGED_BY) == MANAGER {
-            add.add(endpoints.metadata.key());
+            enqueue(endpoints.metadata.key());
         }
     });
     run::controller(context, &queue, "endpoint", cancel, reconcile)
@@ -136,7 +136,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if service.spec.selector.is_empty() || service.spec.r#type == "ExternalName" {
         return Ok(None);
     }
-    let pods = context.pods.in_namespace(&key.namespace);
+    let pods = context.pods.candidates(&key.namespace, &service.spec.selector);
     let (subsets, truncated) = subsets(&service, &pods);
     let mut labels = endpoint_slice::labels(&service);
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use crate::{
     device_taint_eviction::DeviceSlice,
     endpoint_slice::Slice,
-    model::{Meta, Object, Pod},
+    model::{Labels, Meta, Object, Pod},
     resource_claim::ResourceClaim,
     shared_informer::SharedInformer,
     volume::{DriverSource, Volume, attachment::Attachment},
@@ -21,7 +21,7 @@ pub fn no_keys<T>(_: &T) -> Vec<String> {
 
 /// The key includes the namespace: an object can name any UID as its owner, but the reference is valid only in the owner's
 /// namespace.
-fn owner_key(namespace: &str, uid: &str) -> String {
+pub fn owner_key(namespace: &str, uid: &str) -> String {
     format!("owner/{namespace}/{uid}")
 }
 
@@ -41,9 +41,14 @@ pub fn service_keys(slice: &Slice) -> Vec<String> {
     vec![format!("service/{}/{service}", slice.metadata.namespace)]
 }
 
-/// Indexes a pod by its controlling owner, node and PersistentVolumeClaims.
+fn label_key(namespace: &str, (name, value): (&String, &String)) -> String {
+    ["label/", namespace, "/", name.as_str(), "=", value.as_str()].concat()
+}
+
+/// Indexes a pod by its controlling owner, labels, node and PersistentVolumeClaims.
 pub fn pod_keys(pod: &Pod) -> Vec<String> {
     let mut keys = owner_keys(pod);
+    keys.extend(pod.metadata.labels.iter().map(|label| label_key(&pod.metadata.namespace, label)));
     if !pod.spec.node_name.is_empty() {
         keys.push(format!("node/{}", pod.spec.node_name));
     }
@@ -98,6 +103,12 @@ pub fn owned<T: Object + DeserializeOwned>(reflector: &Reflector<T>, owner: &Met
 }
 
 impl SharedInformer<Pod> {
+    /// A superset of the namespace's pods that have all of `labels`, in order of their names.
+    pub fn candidates(&self, namespace: &str, labels: &Labels) -> Vec<Arc<Pod>> {
+        let rarest = labels.iter().map(|label| label_key(namespace, label)).min_by_key(|key| self.count_indexed(key));
+        rarest.map_or_else(|| self.in_namespace(namespace), |key| self.indexed(&key))
+    }
+
     /// Pods bound to a node.
     pub fn on_node(&self, node: &str) -> Vec<Arc<Pod>> {
         self.indexed(&format!("node/{node}"))

@@ -132,7 +132,7 @@ fn named(name: &str) -> ReflectorOptions {
 }
 
 informers! {
-    /// Pods, indexed by owner, node and PersistentVolumeClaim. Orphaned pods are indexed by namespace instead of owner.
+    /// Pods, indexed by owner, label, node and PersistentVolumeClaim. Orphaned pods are indexed by namespace instead of owner.
     pods: Pod = PODS, all(), indexers::pod_keys;
     /// ReplicaSets, by owner.
     replica_sets: Workload = REPLICA_SETS, all(), indexers::owner_keys;

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     context::context,
+    node_lifecycle::Node,
     run::{self, Queue, Reconciled},
 };
 
@@ -33,6 +34,8 @@ pub struct Network {
     whole: Cidr,
     mask: u8,
 }
+
+type Subnets = Box<dyn Iterator<Item = String> + Send>;
 
 impl Network {
     /// Parses `address/prefix`. The node mask must fit the CIDR and leave at least four addresses per node.
@@ -50,20 +53,21 @@ impl Network {
         Some((first, first + (1_u128 << range.host_bits()) - 1))
     }
 
-    /// The first subnet that overlaps nothing in `taken`. Existing pod CIDRs may have other sizes, if set manually or with
+    /// The subnets that overlap nothing in `taken`, in order. Existing pod CIDRs may have other sizes, if set manually or with
     /// another mask.
-    fn free(&self, taken: &BTreeSet<String>) -> Option<String> {
+    fn free(self, taken: &BTreeSet<String>) -> Subnets {
         let parts_bits = self.mask - self.whole.prefix();
         let part_bits = self.whole.host_bits() - parts_bits;
-        let spans: BTreeSet<(u128, u128)> = taken.iter().filter_map(|range| self.span(Cidr::parse(range)?)).collect();
+        let mut spans: BTreeSet<(u128, u128)> = taken.iter().filter_map(|range| self.span(Cidr::parse(range)?)).collect();
         let mut number = 0_u128;
-        for (first, last) in spans {
-            if (first >> part_bits) > number {
-                break;
+        Box::new(std::iter::from_fn(move || {
+            while spans.first().is_some_and(|(first, _)| (*first >> part_bits) <= number) {
+                number = number.max((spans.pop_first()?.1 >> part_bits) + 1);
             }
-            number = number.max((last >> part_bits) + 1);
-        }
-        Some(format!("{}/{}", self.whole.address(number << part_bits)?, self.mask))
+            let address = self.whole.address(number << part_bits)?;
+            number += 1;
+            Some(format!("{address}/{}", self.mask))
+        }))
     }
 }
 
@@ -93,44 +97,76 @@ pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
     }
 }
 
-/// Pod CIDRs that are reserved but not in the cache yet, by node. They stay reserved after a failed patch, because the API server
-/// may still have applied it.
-type Reservations = Mutex<HashMap<String, Vec<String>>>;
+#[derive(Default)]
+struct Allocator {
+    /// Pod CIDRs that are reserved but not in the cache yet, by node. They stay reserved after a failed patch, because the API
+    /// server may still have applied it.
+    reserved: HashMap<String, Vec<String>>,
+    /// Each network's free subnets. Reset when a pod CIDR is released or set by another writer.
+    free: Option<Vec<Subnets>>,
+}
+
+impl Allocator {
+    /// Returns the pod CIDRs reserved for a node, reserving free ones if it has none. `in_use` lists those of all nodes.
+    fn reserve(&mut self, networks: &[Network], node: &str, in_use: impl FnOnce() -> BTreeSet<String>) -> Option<Vec<String>> {
+        if let Some(ranges) = self.reserved.get(node) {
+            return Some(ranges.clone());
+        }
+        let free = self.free.get_or_insert_with(|| {
+            let mut taken = in_use();
+            taken.extend(self.reserved.values().flatten().cloned());
+            networks.iter().map(|network| network.free(&taken)).collect()
+        });
+        let ranges = free.iter_mut().map(Iterator::next).collect::<Option<Vec<String>>>()?;
+        self.reserved.insert(node.to_owned(), ranges.clone());
+        Some(ranges)
+    }
+
+    /// Records that a node's pod CIDRs have changed to `ranges`.
+    fn observe(&mut self, node: &str, ranges: &[String]) {
+        if self.reserved.remove(node).is_none_or(|reserved| reserved != ranges) {
+            self.free = None;
+        }
+    }
+}
+
+type Reservations = Mutex<Allocator>;
+
+fn ranges(node: Option<&Node>) -> &[String] {
+    node.map(|node| node.spec.pod_cidrs.as_slice()).unwrap_or_default()
+}
 
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-    let queue = run::queue("node_ipam");
+    let (queue, given) = (run::queue("node_ipam"), Arc::<Reservations>::default());
+    let allocator = Arc::clone(&given);
+    context.nodes.on_change(move |change| {
+        if ranges(change.old.as_deref()) != ranges(change.new.as_deref()) {
+            allocator.lock().observe(&change.key.name, ranges(change.new.as_deref()));
+        }
+    });
     run::enqueue_changed(&context.nodes, &queue);
-    Box::pin(run(Arc::clone(context), queue, cancel))
+    Box::pin(run(Arc::clone(context), given, queue, cancel))
 }
 
-async fn run(context: Arc<Context>, queue: Queue, cancel: CancellationToken) {
+async fn run(context: Arc<Context>, given: Arc<Reservations>, queue: Queue, cancel: CancellationToken) {
     let networks: Arc<[Network]> = context.options.pod_networks.as_slice().into();
-    let given: Arc<Reservations> = Arc::default();
     let reconcile = move |key| reconcile(Arc::clone(&context), Arc::clone(&networks), Arc::clone(&given), key);
     run::run(queue, "node_ipam", cancel, reconcile).await;
-}
-
-/// Returns the pod CIDRs reserved for a node, reserving free ones if it has none.
-fn reserve(context: &Context, networks: &[Network], given: &Reservations, node: &str) -> Option<Vec<String>> {
-    let mut given = given.lock();
-    if let Some(parts) = given.get(node) {
-        return Some(parts.clone());
-    }
-    let mut taken: BTreeSet<String> = context.nodes.list().iter().flat_map(|node| node.spec.pod_cidrs.clone()).collect();
-    taken.extend(given.values().flatten().cloned());
-    let free = networks.iter().map(|network| network.free(&taken)).collect::<Option<Vec<String>>>()?;
-    given.insert(node.to_owned(), free.clone());
-    Some(free)
 }
 
 async fn reconcile(context: Arc<Context>, networks: Arc<[Network]>, given: Arc<Reservations>, key: ObjectKey) -> Reconciled {
     let name: &str = &key.name;
     let Some(node) = context.nodes.get("", name).filter(|node| node.spec.pod_cidrs.is_empty()) else {
-        given.lock().remove(name);
+        let mut allocator = given.lock();
+        if allocator.reserved.remove(name).is_some() {
+            allocator.free = None;
+        }
         return Ok(None);
     };
-    let Some(free) = reserve(&context, &networks, &given, name) else {
+    let in_use = || context.nodes.list().iter().flat_map(|node| node.spec.pod_cidrs.clone()).collect();
+    let reserved = given.lock().reserve(&networks, name, in_use);
+    let Some(free) = reserved else {
         let object =
             ObjectReference { api_version: "v1".into(), kind: "Node".into(), name: key.name.to_string(), ..Default::default() };
         context.recorder.by("cidrAllocator").event(
@@ -161,14 +197,8 @@ mod tests {
     #[test]
     fn pod_cidrs_are_allocated_in_order_without_duplicates() {
         let networks = networks("10.244.0.0/22,fd00:10:244::/62", MASKS).unwrap();
-        let mut taken = BTreeSet::from(["10.244.1.0/24".to_owned(), "fd00:10:244::/64".to_owned()]);
-        let mut given = Vec::new();
-        for network in networks {
-            while let Some(free) = network.free(&taken) {
-                taken.insert(free.clone());
-                given.push(free);
-            }
-        }
+        let taken = BTreeSet::from(["10.244.1.0/24".to_owned(), "fd00:10:244::/64".to_owned()]);
+        let given: Vec<_> = networks.iter().flat_map(|network| network.free(&taken)).collect();
         let first = ["10.244.0.0/24", "10.244.2.0/24", "10.244.3.0/24"];
         let second = ["fd00:10:244:1::/64", "fd00:10:244:2::/64", "fd00:10:244:3::/64"];
         assert_eq!(given, [first, second].concat());
@@ -177,11 +207,25 @@ mod tests {
     #[test]
     fn pod_cidr_does_not_overlap_ranges_of_other_sizes() {
         let network = networks("10.244.0.0/22", MASKS).unwrap()[0];
-        let free = |taken: &[&str]| network.free(&taken.iter().map(|range| (*range).to_owned()).collect());
+        let free = |taken: &[&str]| network.free(&taken.iter().map(|range| (*range).to_owned()).collect()).next();
         assert_eq!(free(&["10.244.0.0/23"]).as_deref(), Some("10.244.2.0/24"));
         assert_eq!(free(&["10.244.0.128/25", "10.244.2.0/24"]).as_deref(), Some("10.244.1.0/24"));
         assert_eq!(free(&["10.245.0.0/24", "fd00::/64"]).as_deref(), Some("10.244.0.0/24"));
         assert_eq!(free(&["10.0.0.0/8"]), None);
+    }
+
+    #[test]
+    fn nodes_are_scanned_only_after_a_release_or_a_foreign_allocation() {
+        let (networks, mut allocator) = (networks("10.244.0.0/22", MASKS).unwrap(), Allocator::default());
+        let range = |number: u8| format!("10.244.{number}.0/24");
+        assert_eq!(allocator.reserve(&networks, "a", BTreeSet::new), Some(vec![range(0)]));
+        allocator.observe("a", &[range(0)]);
+        assert_eq!(allocator.reserve(&networks, "b", || panic!("scanned")), Some(vec![range(1)]));
+        allocator.observe("manual", &[range(2)]);
+        assert_eq!(allocator.reserve(&networks, "c", || [0, 2].map(range).into()), Some(vec![range(3)]));
+        assert_eq!(allocator.reserve(&networks, "d", || panic!("scanned")), None);
+        allocator.observe("a", &[]);
+        assert_eq!(allocator.reserve(&networks, "d", || [range(2)].into()), Some(vec![range(0)]));
     }
 
     #[tokio::test(start_paused = true)]

@@ -37,7 +37,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(node) = context.nodes.get("", &key.name) else { return Ok(None) };
     let now = node.metadata.annotation(TTL);
-    let wanted = seconds(now.parse().ok(), context.nodes.list().len()).to_string();
+    let wanted = seconds(now.parse().ok(), context.nodes.count()).to_string();
     if now == wanted {
         return Ok(None);
     }

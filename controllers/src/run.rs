@@ -3,12 +3,17 @@
 use std::{future::Future, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
-use kontiki_client::{Error, queue::WorkQueue, reflector::ObjectKey};
+use kontiki_client::{
+    Error,
+    queue::WorkQueue,
+    reflector::{ObjectKey, Reflector},
+};
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    indexers,
     model::{Meta, Object},
     shared_informer::SharedInformer,
 };
@@ -17,6 +22,10 @@ use crate::{
 const WORKERS: usize = 4;
 /// Timeout of one reconcile, after which it is retried. Exceeding it indicates a bug or an unresponsive API server.
 const DEADLINE: Duration = Duration::from_secs(60);
+/// With fewer objects, each change is reconciled immediately.
+const BATCHED_FROM: u32 = 100;
+const BATCH_PERIOD_PER_OBJECT: Duration = Duration::from_micros(200);
+const BATCH_PERIOD_MAX: Duration = Duration::from_secs(1);
 
 /// Keys to reconcile.
 pub type Queue = Arc<WorkQueue<ObjectKey>>;
@@ -33,6 +42,13 @@ pub fn sooner(one: Option<Duration>, other: Option<Duration>) -> Option<Duration
         (Some(one), Some(other)) => Some(one.min(other)),
         (one, other) => one.or(other),
     }
+}
+
+/// How long changes are collected for a reconcile whose cost grows with `objects`. Reconciling after each object's change would
+/// cost their square.
+pub fn batch_period(objects: usize) -> Duration {
+    let objects = u32::try_from(objects).unwrap_or(u32::MAX);
+    if objects < BATCHED_FROM { Duration::ZERO } else { BATCH_PERIOD_PER_OBJECT.saturating_mul(objects).min(BATCH_PERIOD_MAX) }
 }
 
 /// Treats NotFound as success.
@@ -67,11 +83,14 @@ pub fn enqueue_owner<T: Object + DeserializeOwned>(
     kind: &'static str,
     candidates: impl Fn(&Meta) -> Vec<ObjectKey> + Send + Sync + 'static,
 ) {
-    let queue = Arc::clone(queue);
+    let (queue, cache) = (Arc::clone(queue), Reflector::<T>::clone(informer));
     informer.on_version(move |object| {
         let meta = object.metadata();
         match meta.controller() {
-            Some(owner) if owner.kind == kind => queue.add(ObjectKey::new(meta.namespace.clone(), owner.name.clone())),
+            Some(owner) if owner.kind == kind => {
+                let owned = cache.count_indexed(&indexers::owner_key(&meta.namespace, &owner.uid));
+                queue.add_after(ObjectKey::new(meta.namespace.clone(), owner.name.clone()), batch_period(owned));
+            }
             Some(_) => {}
             None => candidates(meta).into_iter().for_each(|key| queue.add(key)),
         }

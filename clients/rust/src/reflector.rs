@@ -103,9 +103,9 @@ struct Entry<T> {
 pub type Index<T> = fn(&T) -> Vec<String>;
 
 struct Cache<T> {
-    objects: BTreeMap<ObjectKey, Entry<T>>,
+    objects: BTreeMap<Arc<ObjectKey>, Entry<T>>,
     index: Index<T>,
-    by_index_key: HashMap<String, BTreeSet<ObjectKey>>,
+    by_index_key: HashMap<String, BTreeSet<Arc<ObjectKey>>>,
 }
 
 impl<T> Cache<T> {
@@ -116,8 +116,9 @@ impl<T> Cache<T> {
     /// Inserts an entry, or removes it if `entry` is `None`, and updates the index. Returns the previous object.
     fn replace(&mut self, key: &ObjectKey, entry: Option<Entry<T>>) -> Option<Arc<T>> {
         let fresh = entry.as_ref().map(|entry| (self.index)(&entry.object)).unwrap_or_default();
+        let shared = self.objects.get_key_value(key).map_or_else(|| Arc::new(key.clone()), |(known, _)| Arc::clone(known));
         let old = match entry {
-            Some(entry) => self.objects.insert(key.clone(), entry),
+            Some(entry) => self.objects.insert(Arc::clone(&shared), entry),
             None => self.objects.remove(key),
         };
         let old = old.map(|entry| entry.object);
@@ -134,7 +135,7 @@ impl<T> Cache<T> {
             }
         }
         for word in fresh {
-            self.by_index_key.entry(word).or_default().insert(key.clone());
+            self.by_index_key.entry(word).or_default().insert(Arc::clone(&shared));
         }
         old
     }
@@ -202,7 +203,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     #[must_use]
     pub fn in_namespace(&self, namespace: &str) -> Vec<Arc<T>> {
         let state = self.cache.read();
-        let from = state.objects.range(ObjectKey::new(namespace, "")..);
+        let from = state.objects.range::<ObjectKey, _>(ObjectKey::new(namespace, "")..);
         let near = from.take_while(|(key, _)| *key.namespace == *namespace);
         near.map(|(_, entry)| Arc::clone(&entry.object)).collect()
     }
@@ -213,6 +214,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         let state = self.cache.read();
         let keys = state.by_index_key.get(word).into_iter().flatten();
         keys.filter_map(|key| state.objects.get(key)).map(|entry| Arc::clone(&entry.object)).collect()
+    }
+
+    /// The number of objects with the index key `word`.
+    #[must_use]
+    pub fn count_indexed(&self, word: &str) -> usize {
+        self.cache.read().by_index_key.get(word).map_or(0, BTreeSet::len)
     }
 
     /// The number of objects.
@@ -230,7 +237,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     /// All objects with their keys, in order.
     #[must_use]
     pub fn entries(&self) -> Vec<(ObjectKey, Arc<T>)> {
-        self.cache.read().objects.iter().map(|(key, entry)| (key.clone(), Arc::clone(&entry.object))).collect()
+        self.cache.read().objects.iter().map(|(key, entry)| (ObjectKey::clone(key), Arc::clone(&entry.object))).collect()
     }
 
     /// Waits until the cache holds the first list. Returns immediately if the reflector has stopped.
@@ -302,8 +309,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
         let listed = self.listed.take().unwrap_or_default();
         let known: Vec<_> = self.cache.read().objects.keys().cloned().collect();
         for key in known {
-            if !listed.contains_key(&key) {
-                self.apply(key, None);
+            if !listed.contains_key(&*key) {
+                self.apply(ObjectKey::clone(&key), None);
             }
         }
         for (key, entry) in listed {

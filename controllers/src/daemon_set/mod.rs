@@ -103,7 +103,10 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     context.nodes.on_change(move |change| {
         let matters = |node: &Node| (node.metadata.labels.clone(), node.spec.taints.clone());
         if change.old.as_deref().map(matters) != change.new.as_deref().map(matters) {
-            all.daemon_sets.list().iter().for_each(|set| wakes.add(set.metadata.key()));
+            all.daemon_sets
+                .list()
+                .iter()
+                .for_each(|set| wakes.add_after(set.metadata.key(), run::batch_period(all.nodes.count())));
         }
     });
     let (context, failures) = (Arc::clone(context), Arc::new(Failures::default()));

@@ -147,7 +147,11 @@ fn unmanaged(selector: &Selector) -> String {
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(budget) = context.budgets.get(&key.namespace, &key.name) else { return Ok(None) };
     let now = Timestamp::now();
-    let mut pods = context.pods.in_namespace(&key.namespace);
+    let mut pods = budget
+        .spec
+        .selector
+        .as_ref()
+        .map_or_else(Vec::new, |selector| context.pods.candidates(&key.namespace, &selector.match_labels));
     pods.retain(|pod| selects(&budget, &pod.metadata));
     let object = reference(&budget.metadata, POD_DISRUPTION_BUDGETS);
     if pods.is_empty() && budget.status.get("expectedPods").is_none() {

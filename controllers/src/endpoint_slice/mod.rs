@@ -11,7 +11,7 @@ pub mod metrics;
 mod tests;
 pub mod topology;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc};
 
 use futures::future::BoxFuture;
 use kontiki_api::resources::{ENDPOINT_SLICES, SERVICES};
@@ -26,7 +26,7 @@ use crate::{
     model::{Bare, Labels, Meta, Pod, objects},
     node_lifecycle::Node,
     pod_control::{Owner, reference},
-    run::{self, Reconciled, ignore_not_found, wait_for_cache},
+    run::{self, Reconciled, batch_period, ignore_not_found, wait_for_cache},
     shared_informer::SharedInformer,
 };
 
@@ -41,10 +41,6 @@ pub const TRIGGERED: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 /// Label on the Endpoints and EndpointSlices of a headless Service.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
-/// Minimum node count at which EndpointSlice updates are batched. Smaller clusters write each change immediately.
-const BATCHED_FROM_NODES: u32 = 100;
-const BATCH_PERIOD_PER_NODE: Duration = Duration::from_micros(200);
-const BATCH_PERIOD_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -105,17 +101,12 @@ pub struct Slice {
 
 objects!(Service, Slice);
 
-/// How long changes to a Service's pods are collected into one write. Each write is sent to every node.
-fn batch_period(nodes: usize) -> Duration {
-    let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
-    if nodes < BATCHED_FROM_NODES { Duration::ZERO } else { BATCH_PERIOD_PER_NODE.saturating_mul(nodes).min(BATCH_PERIOD_MAX) }
-}
-
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint_slice");
     run::enqueue_changed(&context.services, &queue);
     let (add, nodes) = (Arc::clone(&queue), Arc::clone(&context.nodes));
+    // Each write is sent to every node.
     let enqueue = move |key| add.add_after(key, batch_period(nodes.count()));
     on_services_of_pods(&context.services, &context.pods, enqueue.clone());
     enqueue_topology_aware(context, &queue);
@@ -142,16 +133,11 @@ pub fn on_services_of_pods(
     pods.on_change(move |change| {
         let project = |pod: &Pod| {
             let meta = &pod.metadata;
-            (
-                meta.labels.clone(),
-                meta.is_deleted(),
-                pod.is_ready(),
-                pod.has_ended(),
-                pod.status.pod_ips.clone(),
-                pod.spec.node_name.clone(),
-            )
+            endpoint::counts(pod).then(|| {
+                (meta.labels.clone(), meta.is_deleted(), pod.is_ready(), pod.status.pod_ips.clone(), pod.spec.node_name.clone())
+            })
         };
-        if change.old.as_deref().map(project) == change.new.as_deref().map(project) {
+        if change.old.as_deref().and_then(project) == change.new.as_deref().and_then(project) {
             return;
         }
         let services = all.in_namespace(&change.key.namespace);
@@ -211,7 +197,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         metrics::forget(key);
         return Ok(None);
     };
-    let pods = context.pods.in_namespace(&key.namespace);
+    let pods = context.pods.candidates(&key.namespace, &service.spec.selector);
     let mut groups = endpoint::wanted(&service, &pods, &|name| context.nodes.get("", name));
     let existing = context.endpoint_slices.of_service(&key.namespace, &key.name);
     let existing = existing.into_iter().filter(|slice| slice.metadata.label(MANAGED_BY) == MANAGER).collect();

@@ -140,6 +140,6 @@ async fn terminating_service_drops_stale_endpoints_and_gets_no_new_slices() {
 #[test]
 fn only_large_clusters_batch_their_writes() {
     for (nodes, milliseconds) in [(0, 0), (99, 0), (100, 20), (500, 100), (5000, 1000), (usize::MAX, 1000)] {
-        assert_eq!(batch_period(nodes), Duration::from_millis(milliseconds), "{nodes}");
+        assert_eq!(batch_period(nodes), std::time::Duration::from_millis(milliseconds), "{nodes}");
     }
 }

@@ -108,6 +108,16 @@ impl Graph {
     pub fn put(&mut self, key: &Arc<ResourceKey>, meta: &Meta) -> Vec<String> {
         let mut touched = Vec::new();
         self.tombstones.remove(&meta.uid);
+        // Most updates are of the status, and cannot change a verdict.
+        if let Some(known) = self.nodes.get_mut(&meta.uid)
+            && known.key == *key
+            && !meta.is_deleted()
+            && (&known.meta.owner_references, &known.meta.finalizers) == (&meta.owner_references, &meta.finalizers)
+            && !known.meta.is_deleted()
+        {
+            Arc::make_mut(&mut known.meta).resource_version.clone_from(&meta.resource_version);
+            return touched;
+        }
         if let Some(old) = self.nodes.remove(&meta.uid) {
             // Enqueue the previous owners: if the object stopped referencing or blocking them, their deletion may be able to
             // finish.
@@ -184,10 +194,12 @@ impl Graph {
         self.nodes.get(uid)
     }
 
-    /// UIDs of the objects that have owners, or are terminating with finalizers.
+    /// UIDs of the objects that have an owner that is not [`Owner::Solid`], or are terminating with finalizers.
     pub fn candidates(&self) -> Vec<String> {
-        let concerned =
-            |node: &&Node| !node.meta.owner_references.is_empty() || (node.meta.is_deleted() && !node.meta.finalizers.is_empty());
+        let concerned = |node: &&Node| {
+            node.meta.owner_references.iter().any(|owner| self.owner(owner, &node.meta) != Owner::Solid)
+                || (node.meta.is_deleted() && !node.meta.finalizers.is_empty())
+        };
         self.nodes.values().filter(concerned).map(|node| node.meta.uid.clone()).collect()
     }
 

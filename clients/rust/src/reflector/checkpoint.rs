@@ -137,7 +137,8 @@ impl<T: Serialize> Saver<T> {
             return Duration::ZERO;
         }
         let start = Instant::now();
-        let record = |(key, entry): (&ObjectKey, &Entry<T>)| (key.namespace.clone(), key.name.clone(), Arc::clone(&entry.object));
+        let record =
+            |(key, entry): (&Arc<ObjectKey>, &Entry<T>)| (key.namespace.clone(), key.name.clone(), Arc::clone(&entry.object));
         let objects: Objects<T> = self.reflector.cache.read().objects.iter().map(record).collect();
         let (encoded, encoding) = (serde_json::to_vec(&objects), start.elapsed());
         if let Err(error) = encoded.map_err(io::Error::from).and_then(|bytes| replace(&self.file, &bytes)) {
