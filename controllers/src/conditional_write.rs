@@ -19,13 +19,11 @@ fn is_zero_value(value: &Value) -> bool {
 }
 
 /// Whether two values differ, treating absent, empty and zero values as equal.
-fn differ(have: &Value, want: &Value) -> bool {
+pub fn differ(have: &Value, want: &Value) -> bool {
     match (have, want) {
         (Value::Object(have), Value::Object(want)) => {
             let fields = have.keys().chain(want.keys());
-            fields
-                .into_iter()
-                .any(|name| differ(&have.get(name).cloned().unwrap_or_default(), &want.get(name).cloned().unwrap_or_default()))
+            fields.into_iter().any(|name| differ(have.get(name).unwrap_or(&Value::Null), want.get(name).unwrap_or(&Value::Null)))
         }
         (Value::Array(have), Value::Array(want)) => {
             have.len() != want.len() || have.iter().zip(want).any(|(have, want)| differ(have, want))

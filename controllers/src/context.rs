@@ -14,6 +14,7 @@ use crate::{
     deletions::Deletions,
     expectations::{self, Expectations},
     informers::{Dependencies, Informers},
+    progress::Progress,
     run::Start,
     shared_informer::AnyInformer,
 };
@@ -35,6 +36,8 @@ pub struct BaseContext {
     pub deletions: Arc<Deletions>,
     /// Pods that were created but are not in the cache yet.
     pub expectations: Arc<Expectations>,
+    /// This controller's deferred status writes.
+    pub progress: Progress,
     /// The shared informers; [`Dependencies`] hands out their caches.
     pub informers: Arc<Informers>,
 }
@@ -43,7 +46,14 @@ impl BaseContext {
     fn new(options: Options, cancel: &CancellationToken) -> Self {
         let recorder = Recorder::start(options.client.clone(), COMPONENT, "", cancel.clone());
         let informers = Arc::new(Informers::new(&options.client));
-        Self { options, recorder, deletions: Arc::default(), expectations: Arc::default(), informers }
+        Self {
+            options,
+            recorder,
+            deletions: Arc::default(),
+            expectations: Arc::default(),
+            progress: Progress::default(),
+            informers,
+        }
     }
 
     /// Returns a context with the same shared state, whose requests and events are those of the controller `name`.
@@ -54,6 +64,7 @@ impl BaseContext {
             options: Options { client, ..self.options.clone() },
             deletions: Arc::clone(&self.deletions),
             expectations: Arc::clone(&self.expectations),
+            progress: Progress::default(),
             informers: Arc::clone(&self.informers),
         }
     }

@@ -22,6 +22,7 @@ mod indexers;
 mod informers;
 mod pagination;
 mod pod_control;
+mod progress;
 mod run;
 mod scale;
 mod shared_informer;

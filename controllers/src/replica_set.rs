@@ -8,7 +8,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use kontiki_api::resources::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, ResourceKey};
-use kontiki_client::{Error, Patch};
+use kontiki_client::Patch;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -146,7 +146,9 @@ async fn reconcile(
         for kept in ["observedGeneration", "conditions"] {
             status[kept] = set.status[kept].clone();
         }
-        return report(context, key, set, status).await.map(|()| run::sooner(Some(wait), again));
+        return report(context, key, set, status, true)
+            .await
+            .map(|deferred| run::sooner(Some(wait), run::sooner(again, deferred)));
     }
     let owner = Owner { key, meta };
     let mut near = indexers::near(pod_cache, meta);
@@ -154,8 +156,10 @@ async fn reconcile(
     near.retain(|pod| !pod.has_ended());
     let claim = claim(meta, near, |pod: &Pod| set.selects(&pod.metadata.labels));
     let own = pod_control::adopt_and_release(context, owner, PODS, claim, &[]).await?;
-    let plan = plan(set, &own, &related(set_cache, pod_cache, meta));
-    let pods = vec![from_template(&set.spec.template, owner); plan.create];
+    let has_surplus = own.len() > usize::try_from(set.spec.replicas).unwrap_or(0);
+    let related = if has_surplus { related(set_cache, pod_cache, meta) } else { Vec::new() };
+    let plan = plan(set, &own, &related);
+    let pods: Vec<_> = (0..plan.create).map(|_| from_template(&set.spec.template, owner)).collect();
     let created = match pod_control::create_all(context, pod_cache, owner, &pods).await.1 {
         // A terminating namespace is not a ReplicaFailure.
         Err(error) if error.is_namespace_terminating() => Ok(()),
@@ -168,22 +172,24 @@ async fn reconcile(
         (Ok(()), Ok(())) => None,
     };
     let (status, again) = status(set, &indexers::owned(pod_cache, meta), failure, Timestamp::now());
-    report(context, key, set, status).await?;
-    created.and(deleted).map(|()| again)
+    let deferred = report(context, key, set, status, created.is_ok() && deleted.is_ok()).await?;
+    created.and(deleted).map(|()| run::sooner(again, deferred))
 }
 
-/// Writes the status if it changed.
-async fn report(context: &BaseContext, key: ResourceKey, set: &Workload, mut status: Value) -> Result<(), Error> {
+/// Writes the status if it changed, or returns the delay until it is due. A failed sync may not defer it, because its
+/// retry backs off.
+async fn report(context: &BaseContext, key: ResourceKey, set: &Workload, mut status: Value, may_defer: bool) -> Reconciled {
     if let Some(fields) = status.as_object_mut().filter(|_| key == REPLICATION_CONTROLLERS) {
         fields.remove(TERMINATING);
     }
-    if !differs(set, &status) {
-        return Ok(());
+    let deferred = context.progress.defer(&set.metadata.uid, &set.status, &status, set.spec.replicas).filter(|_| may_defer);
+    if deferred.is_some() || !differs(set, &status) {
+        return Ok(deferred);
     }
     let meta = &set.metadata;
     let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
     let written = context.client().patch::<()>(key, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
-    run::ignore_not_found(written.await)
+    run::ignore_not_found(written.await).map(|()| None)
 }
 
 /// Pods of the sets that belong to the same owner.
@@ -301,6 +307,23 @@ mod tests {
         let (well, _) = status(&set, &[], None, now);
         assert_eq!(well["conditions"], json!([{"type": "Mine", "status": "True"}]), "conditions of other types are preserved");
         assert!(differs(&set, &well));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deferred_status_is_written_without_a_further_event() {
+        let set = json!({
+            "apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "rs", "namespace": "n", "uid": "set"},
+            "spec": {"replicas": 2, "selector": {"matchLabels": {"app": "web"}}},
+            "status": {"replicas": 2, "fullyLabeledReplicas": 2, "terminatingReplicas": 0},
+        });
+        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "rs", "uid": "set", "controller": true});
+        let pod = |name: &str, conditions: Value| {
+            let metadata = json!({"name": name, "namespace": "n", "labels": {"app": "web"}, "ownerReferences": [owner]});
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": {"conditions": conditions}})
+        };
+        let (objects, is_counted) =
+            ([set, pod("a", ready()), pod("b", json!([]))], |set: &Value| set["status"]["readyReplicas"] == 1);
+        testing::work_until_changed(&[start], objects, [], ("apps/v1/replicasets", "n/rs"), is_counted).await;
     }
 
     /// Counts the pods created for a one-replica set when a pod with matching labels exists. `fresh` is the set's metadata as a

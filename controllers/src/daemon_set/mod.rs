@@ -165,7 +165,9 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
         // The counts are current, but this generation's spec has not been acted on.
         status["observedGeneration"] = set.status["observedGeneration"].clone();
     }
-    if status::differs(&set.status, &status) {
+    let desired = status["desiredNumberScheduled"].as_i64().unwrap_or(0);
+    let deferred = context.progress.defer(uid, &set.status, &status, desired).filter(|_| acted.is_ok());
+    if deferred.is_none() && status::differs(&set.status, &status) {
         let meta = &set.metadata;
         let patch = json!({ "metadata": { "uid": uid, "resourceVersion": meta.resource_version }, "status": status });
         let written = context.client().patch::<()>(DAEMON_SETS, &key.namespace, &key.name, Some("status"), Patch::Merge(patch));
@@ -178,7 +180,7 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
         label == hash || live.iter().any(|used| used == label)
     };
     revisions::truncate(&context, &history, live, set.spec.revision_history_limit.unwrap_or(10)).await?;
-    Ok(sooner(plan.requeue_after, later))
+    Ok(sooner(plan.requeue_after, sooner(later, deferred)))
 }
 
 /// Plans missing and surplus pods first. The rolling update proceeds only if there are none.

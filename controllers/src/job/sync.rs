@@ -74,7 +74,10 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
     status.active += stayed - i64::try_from(plan.create.len() - made).unwrap_or(0);
     status.terminating = status.terminating.map(|count| count - stayed);
     let have = serde_json::to_value(&job.status).unwrap_or_default();
-    let version = write(&context, job, &have, &status, &job.metadata.resource_version).await?;
+    // Only `ready` can be deferred. The accounting of finished pods is always written before their finalizers are removed.
+    let deferred = context.progress.defer(&job.metadata.uid, &have, &json!(status), status.active).filter(|_| managed.is_ok());
+    let version = &job.metadata.resource_version;
+    let version = if deferred.is_some() { version.clone() } else { write(&context, job, &have, &status, version).await? };
     memory.wrote(&job.metadata, &version, plan.failures);
     if let Some(suspended) = plan.suspension_change {
         let (reason, message) = if suspended { ("Suspended", "Job suspended") } else { ("Resumed", "Job resumed") };
@@ -99,7 +102,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
     }
     managed?;
     sync.succeed();
-    Ok(if all_released { plan.requeue_after } else { Some(RETRY_DELAY) })
+    Ok(if all_released { run::sooner(plan.requeue_after, deferred) } else { Some(RETRY_DELAY) })
 }
 
 async fn write(context: &Context, job: &Job, have: &Value, status: &JobStatus, version: &str) -> Result<String, Error> {

@@ -109,7 +109,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if meta.is_deleted() {
         let named = |field: &str| set.status[field].as_str().unwrap_or_default();
         let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
-        report(&context, &set, (named("currentRevision"), named("updateRevision")), collisions).await?;
+        report(&context, &set, (named("currentRevision"), named("updateRevision")), collisions, false).await?;
         return Ok(None);
     }
     let owner = Owner { key: STATEFUL_SETS, meta };
@@ -128,7 +128,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let observed = Observed { set: &set, pods: &pods, current: &current, update: &update, claims: &claims, now };
     let plan = plan::plan(&observed);
     let acted = act(&context, &set, owner, &history, plan.actions).await;
-    let status = report(&context, &set, (&current, &update), history.collisions).await?;
+    let (status, deferred) = report(&context, &set, (&current, &update), history.collisions, acted.is_ok()).await?;
     let complete = status["currentRevision"] == update;
     match acted {
         Err(error) if error.is_namespace_terminating() => return Ok(None),
@@ -140,21 +140,28 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         *name == update || (!complete && *name == current) || pods.iter().any(|pod| pod.metadata.label(REVISION_HASH) == name)
     };
     revisions::truncate(&context, &history, live, set.spec.revision_history_limit.unwrap_or(10)).await?;
-    Ok(plan.again)
+    Ok(run::sooner(plan.again, deferred))
 }
 
-/// Computes the status from the pods, writes it if it changed, and returns it.
-async fn report(context: &Context, set: &StatefulSet, names: (&str, &str), collisions: i64) -> Result<Value, Error> {
+/// Computes the status from the pods, writes it if it changed, and returns it with the delay of a deferred write.
+async fn report(
+    context: &Context,
+    set: &StatefulSet,
+    names: (&str, &str),
+    collisions: i64,
+    may_defer: bool,
+) -> Result<(Value, Option<std::time::Duration>), Error> {
     let meta = &set.metadata;
     let pods = indexers::owned(&context.pods, meta);
     let status = status::status(set, pods.iter().map(AsRef::as_ref), names, collisions, Timestamp::now());
-    if status::differs(&set.status, &status) {
+    let deferred = context.progress.defer(&meta.uid, &set.status, &status, set.spec.replicas).filter(|_| may_defer);
+    if deferred.is_none() && status::differs(&set.status, &status) {
         let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
         let written =
             context.client().patch::<()>(STATEFUL_SETS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
         ignore_not_found(written.await)?;
     }
-    Ok(status)
+    Ok((status, deferred))
 }
 
 async fn act(
