@@ -33,12 +33,23 @@ bind kontiki:network-policies kontiki:network-policies group=system:nodes
 bind kube-system/kontiki:cluster-dns Role:kontiki:cluster-dns group=system:nodes
 bind kube-system/kontiki:pod-network Role:kontiki:pod-network group=system:nodes
 ";
+/// The roles that exist only with gang scheduling.
+const GANGS: &str = "\
+role kontiki:gang-viewer part-of:admin part-of:edit part-of:view
+  scheduling.k8s.io | podgroups podgroups/status workloads | get list watch
+role kontiki:gang-editor part-of:admin part-of:edit
+  scheduling.k8s.io | podgroups workloads | create delete deletecollection patch update
+role kontiki:gang-scheduler
+  scheduling.k8s.io | podgroups | get list watch
+  scheduling.k8s.io | podgroups/status | patch
+bind kontiki:gang-scheduler kontiki:gang-scheduler user=system:kube-scheduler
+";
 const GROUP: &str = "rbac.authorization.k8s.io";
 const AGGREGATE: &str = "rbac.authorization.k8s.io/aggregate-to-";
 
 /// Every role and binding, roles first.
 pub fn all() -> Vec<(ResourceKey, Value)> {
-    parse(TABLE.lines().chain(OWN.lines()))
+    parse(TABLE.lines().chain(OWN.lines()).chain(GANGS.lines().filter(|_| kontiki_api::gates::gang_scheduling())))
 }
 
 /// The roles and bindings that the in-process controllers need in addition to [`all`].

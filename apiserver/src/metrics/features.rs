@@ -1,4 +1,4 @@
-//! Reports the Kubernetes v1.36 feature gates that affect this server. Their values are fixed and cannot be configured.
+//! Reports the Kubernetes v1.36 feature gates that affect this server. Only gang scheduling can be configured.
 
 use prometheus_client::{
     encoding::EncodeLabelSet,
@@ -8,10 +8,9 @@ use prometheus_client::{
 
 /// Name, stage, and whether the gate is enabled. Covers node-declared features (`kontiki_api::kinds::pod::features`) and the gate
 /// that enables them, and gates whose fields are dropped (`closed` in `lib/api/src/schema`).
-const GATES: [(&str, &str, bool); 8] = [
+const GATES: [(&str, &str, bool); 7] = [
     ("ContainerStopSignals", "ALPHA", false),
     ("CoordinatedLeaderElection", "BETA", false),
-    ("GenericWorkload", "ALPHA", false),
     ("InPlacePodLevelResourcesVerticalScaling", "BETA", true),
     ("InPlacePodVerticalScalingInitContainers", "BETA", true),
     ("NodeDeclaredFeatures", "BETA", true),
@@ -27,7 +26,8 @@ struct Labels {
 
 pub fn register(registry: &mut Registry) {
     let gates = Family::<Labels, Gauge>::default();
-    for (name, stage, is_open) in GATES {
+    let gang = ("GenericWorkload", "ALPHA", kontiki_api::gates::gang_scheduling());
+    for (name, stage, is_open) in GATES.into_iter().chain([gang]) {
         gates.get_or_create(&Labels { name, stage }).set(is_open.into());
     }
     registry.register("kubernetes_feature_enabled", "Whether a feature gate is enabled", gates);

@@ -63,6 +63,17 @@ pub struct Arguments {
         env = "KONTIKI_ENABLE_PROCESS_RUNTIME"
     )]
     enable_process_runtime: Option<bool>,
+    /// Serve PodGroups and Workloads (alpha), and place a gang's pods all together or not at all
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_possible_values = true,
+        env = "KONTIKI_ENABLE_GANG_SCHEDULING"
+    )]
+    enable_gang_scheduling: Option<bool>,
     /// Replace the pods of a node that has been unreachable this long, such as 5s [default: never]
     #[arg(long, value_name = "DURATION", env = "KONTIKI_FAILOVER_AFTER")]
     failover_after: Option<kontiki_controllers::failover::Delay>,
@@ -142,6 +153,7 @@ fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
         servers: arguments.servers.or(file.servers),
         agents: arguments.agents.or(file.agents),
         max_agents: arguments.max_agents,
+        gang_scheduling: arguments.enable_gang_scheduling,
         process_runtime: arguments.enable_process_runtime,
         profile: arguments.profile.map(|profile| profile.name().to_owned()),
         port: arguments.port.or(file.port),

@@ -72,6 +72,7 @@ impl KindCluster {
             max_agents: None,
             process_runtime: None,
             profile: None,
+            gang_scheduling: None,
             failover_after: None,
             disable_failure_detection: None,
             port: self.port,

@@ -257,6 +257,9 @@ pub struct ClusterSpec {
     /// The `--profile` of the servers and agents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub profile: Option<String>,
+    /// The servers' `--enable-gang-scheduling`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gang_scheduling: Option<bool>,
     /// The servers' `--failover-after`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover_after: Option<String>,
@@ -318,6 +321,7 @@ impl ClusterSpec {
             formation: Formation::Join,
             process_runtime: None,
             profile: None,
+            gang_scheduling: None,
             failover_after: None,
             disable_failure_detection: None,
             port,

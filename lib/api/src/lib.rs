@@ -11,7 +11,7 @@
 //! A module uses only the modules listed before it. A test reads this list and checks the imports.
 //!
 //! 1. Values and schemas: `version`, `path`, `pointer`, `names`, `quantity`, `duration`, `time_zone`, `go`, `internal`, `field`,
-//!    `status`, `resources`, `schema`, `attachment`, `taint`, `cron`, `jsonpath`, `kubeconfig`.
+//!    `gates`, `status`, `resources`, `schema`, `attachment`, `taint`, `cron`, `jsonpath`, `kubeconfig`.
 //! 2. Objects of any kind, and validation helpers: `strategy`, `object`, `selector`, `check`, `cidr`, `cel`, `device_selector`,
 //!    `node_selector`, `node_volume`, `records`, `revocation`, `zpages`.
 //! 3. Encodings and updates: `decode`, `protobuf`, `managed`, `patch`.
@@ -32,6 +32,7 @@ pub mod discovery;
 pub mod duration;
 pub mod expressions;
 pub mod field;
+pub mod gates;
 mod go;
 pub mod internal;
 pub mod jsonpath;

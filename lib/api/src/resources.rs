@@ -107,6 +107,8 @@ resources! {
     VALIDATING_WEBHOOK_CONFIGURATIONS = "admissionregistration.k8s.io" "v1" "validatingwebhookconfigurations" "ValidatingWebhookConfiguration" false;
     CUSTOM_RESOURCE_DEFINITIONS = "apiextensions.k8s.io" "v1" "customresourcedefinitions" "CustomResourceDefinition" false;
     PRIORITY_CLASSES = "scheduling.k8s.io" "v1" "priorityclasses" "PriorityClass" false;
+    POD_GROUPS = "scheduling.k8s.io" "v1alpha2" "podgroups" "PodGroup" true;
+    WORKLOADS = "scheduling.k8s.io" "v1alpha2" "workloads" "Workload" true;
     LEASES = "coordination.k8s.io" "v1" "leases" "Lease" true;
     RUNTIME_CLASSES = "node.k8s.io" "v1" "runtimeclasses" "RuntimeClass" false;
     ENDPOINT_SLICES = "discovery.k8s.io" "v1" "endpointslices" "EndpointSlice" true;

@@ -144,6 +144,16 @@ pub struct Arguments {
         env = "KONTIKI_DISABLE_SCHEDULER"
     )]
     pub(super) disable_scheduler: bool,
+    /// Serve PodGroups and Workloads (alpha), and place a gang's pods all together or not at all; give it to every server
+    #[arg(
+        long,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        env = "KONTIKI_ENABLE_GANG_SCHEDULING"
+    )]
+    pub(super) enable_gang_scheduling: bool,
     /// Service CIDR, or one for each IP family, comma-separated; the first is the default family
     #[arg(long, default_value = "10.96.0.0/16", env = "KONTIKI_SERVICE_CLUSTER_IP_RANGE")]
     pub(super) service_cluster_ip_range: String,

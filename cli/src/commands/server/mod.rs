@@ -33,6 +33,12 @@ pub const DEFAULT_DATA_DIR: &str = install::DATA_DIR;
 /// Runs the server until SIGTERM or SIGINT.
 pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     super::start_logging();
+    if arguments.enable_gang_scheduling {
+        ensure!(
+            kontiki_api::gates::enable_gang_scheduling(),
+            "cannot enable gang scheduling: the API's registry is already in use"
+        );
+    }
     check_controller_flags(arguments, flags)?;
     let (runtime, join) = (super::server_runtime()?, arguments.join.read()?);
     if arguments.cluster_reset.is_some() {

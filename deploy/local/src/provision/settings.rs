@@ -58,6 +58,9 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
     if let Some(socket) = paths.handover(&node.name) {
         settings["handover-socket"] = json!(socket);
     }
+    if let Some(is_enabled) = spec.gang_scheduling {
+        settings["enable-gang-scheduling"] = json!(is_enabled);
+    }
     if let Some(delay) = &spec.failover_after {
         settings["failover-after"] = json!(delay);
     }

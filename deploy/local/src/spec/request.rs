@@ -25,6 +25,8 @@ pub struct Request {
     pub ip_family: Option<IpFamily>,
     /// Defaults to false in a new cluster.
     pub offline: Option<bool>,
+    /// Defaults to false in a new cluster.
+    pub gang_scheduling: Option<bool>,
     /// Defaults to `never` in a new cluster.
     pub failover_after: Option<String>,
     /// Defaults to false in a new cluster.
@@ -60,6 +62,7 @@ impl Request {
             runtime: self.runtime.unwrap_or(base.runtime),
             ip_family: self.ip_family.unwrap_or(base.ip_family),
             offline: self.offline.unwrap_or(base.offline),
+            gang_scheduling: self.gang_scheduling.or(base.gang_scheduling),
             failover_after: self.failover_after.or(base.failover_after),
             disable_failure_detection: self.disable_failure_detection.or(base.disable_failure_detection),
             settings: self.settings.unwrap_or(base.settings),

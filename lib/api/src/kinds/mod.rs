@@ -16,6 +16,7 @@ mod deployment;
 mod endpoint_slice;
 mod event;
 mod flowcontrol;
+pub mod gang;
 pub mod kind;
 mod lease;
 #[cfg(test)]
@@ -95,6 +96,7 @@ pub fn strategy(key: &ResourceKey) -> &'static dyn Strategy {
         "MutatingWebhookConfiguration" => &admissionregistration::MUTATING_WEBHOOK_CONFIGURATION,
         "NetworkPolicy" => &networking::NETWORK_POLICY,
         "PodDisruptionBudget" => &policy::POD_DISRUPTION_BUDGET,
+        "PodGroup" => &gang::POD_GROUP,
         "PriorityClass" => &scheduling::PRIORITY_CLASS,
         "PriorityLevelConfiguration" => &flowcontrol::PRIORITY_LEVEL_CONFIGURATION,
         "ResourceClaim" => &resource::RESOURCE_CLAIM,
@@ -108,6 +110,7 @@ pub fn strategy(key: &ResourceKey) -> &'static dyn Strategy {
         "ValidatingWebhookConfiguration" => &admissionregistration::VALIDATING_WEBHOOK_CONFIGURATION,
         "VolumeAttachment" => &storage::VOLUME_ATTACHMENT,
         "VolumeAttributesClass" => &storage::VOLUME_ATTRIBUTES_CLASS,
+        "Workload" => &gang::WORKLOAD,
         _ => &review::ReviewStrategy,
     }
 }

@@ -156,6 +156,9 @@ pub(super) const ENTRIES: &[Entry] = &[
     review(reviews::BINDINGS),
 ];
 
+/// The resources that are served only with gang scheduling.
+pub(super) const GANG_ENTRIES: &[Entry] = &[plain(r::POD_GROUPS).parts(&[status("PodGroup")]), plain(r::WORKLOADS)];
+
 /// A create-only resource that is never stored.
 const fn review(key: ResourceKey) -> Entry {
     plain(key).verbs(CREATE)

@@ -79,6 +79,9 @@ pub struct Subresource {
 
 static RESOURCES: LazyLock<Vec<Resource>> = LazyLock::new(|| {
     let mut resources: Vec<Resource> = entries::ENTRIES.iter().map(resource).collect();
+    if crate::gates::gang_scheduling() {
+        resources.extend(entries::GANG_ENTRIES.iter().map(resource));
+    }
     // The core group has separate discovery documents and sorts first.
     let rank = |resource: &Resource| {
         let (key, (group, version)) = (resource.key, priority::of_served(resource.key.group, resource.key.version));

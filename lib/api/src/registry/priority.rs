@@ -10,7 +10,7 @@ pub const OF_CUSTOM: Priority = (1000, 100);
 const OF_REGISTRATION: Priority = (i64::MAX, 15);
 
 /// The priorities that kube-apiserver uses.
-const BUILT_IN: [(&str, &str, Priority); 22] = [
+const BUILT_IN: [(&str, &str, Priority); 23] = [
     ("", "v1", (18_000, 1)),
     ("apps", "v1", (17_800, 15)),
     ("events.k8s.io", "v1", (17_750, 15)),
@@ -27,6 +27,7 @@ const BUILT_IN: [(&str, &str, Priority); 22] = [
     ("apiextensions.k8s.io", "v1", (16_700, 15)),
     ("admissionregistration.k8s.io", "v1", (16_700, 15)),
     ("scheduling.k8s.io", "v1", (16_600, 15)),
+    ("scheduling.k8s.io", "v1alpha2", (16_600, 1)),
     ("coordination.k8s.io", "v1", (16_500, 15)),
     ("node.k8s.io", "v1", (16_300, 15)),
     ("discovery.k8s.io", "v1", (16_200, 15)),

@@ -243,6 +243,7 @@ fn parse_field(name: &'static str, shape: &'static str, flags: impl Iterator<Ite
         match flag.split_once('=') {
             None if flag == "always" => field.always = true,
             None if flag == "closed" => field.closed = true,
+            None if flag == "gang" => field.closed = !crate::gates::gang_scheduling(),
             None if flag == "value" => field.by_value = true,
             None if flag == "null" => field.null = true,
             None => field.required = true,

@@ -9,6 +9,7 @@ use crate::{
     kinds::{
         common::{AGE, NAME, age, column, default, map_of, name},
         deployment::template_cells,
+        gang,
         kind::Kind,
         pod::warnings,
     },
@@ -99,6 +100,7 @@ fn check(object: &Value, old: &Value, errors: &mut Errors) {
     spec.get("concurrencyPolicy").required_one_of(&["Allow", "Forbid", "Replace"], errors);
     let job = spec.get("jobTemplate.spec");
     job::check_spec(&job, errors);
+    gang::check_job(&spec.get("jobTemplate"), &old["spec"]["jobTemplate"], errors);
     if job.get("selector").is_set() {
         job.get("selector").invalid("`selector` will be auto-generated", errors);
     }

@@ -9,6 +9,7 @@ use crate::{
     kinds::{
         common::{AGE, NAME, age, column, default, default_text, items, items_mut, map_of, name},
         deployment::template_cells,
+        gang,
         kind::Kind,
         pod::{set_template_defaults, validate_template, warnings},
     },
@@ -53,7 +54,9 @@ pub static JOB: Kind = Kind {
         }
         check_host_names(object, errors);
     },
+    update: |new, old| gang::keep_scheduling_group(new, old, "/spec/template/spec"),
     validate_update: check_update,
+    validate_version: gang::check_job_write,
     validate_status: job_status::check,
     fields: &["status.successful"],
     selected_parts: Some(&["status.succeeded"]),

@@ -60,6 +60,7 @@ impl Strategy for PodStrategy {
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
+        super::gang::keep_scheduling_group(new, old, "/spec");
         keep(new, old, "status");
     }
 

@@ -112,6 +112,9 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
     if spec.get("preemptionPolicy").is_set() {
         spec.get("preemptionPolicy").required_one_of(&["PreemptLowerPriority", "Never"], errors);
     }
+    if spec.get("schedulingGroup").is_set() {
+        spec.get("schedulingGroup.podGroupName").must_be_named(names::dns_subdomain, errors);
+    }
     let overhead = json!({"limits": spec.get("overhead").value});
     let overhead = At::new(&overhead, spec.get("overhead").path);
     requirements::check(&overhead, &BTreeSet::new(), requirements::of_container, errors);
