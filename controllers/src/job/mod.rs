@@ -5,6 +5,7 @@
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/job/>
 
 pub mod backoff;
+mod gang;
 pub mod indexes;
 pub mod plan;
 pub mod policy;

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     COMPLETION_INDEX, Job, JobStatus, TRACKING,
     backoff::{INDEX_FAILURES, INDEX_IGNORED_FAILURES},
+    gang,
     plan::{self, NewPod, Plan},
     state::JobStates,
     status::settle,
@@ -68,6 +69,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
         return Ok(Some(Duration::from_millis(20)));
     }
     let plan = plan::plan(job, &pods, memory.failures(&job.metadata), Timestamp::now());
+    Box::pin(gang::sync(&context, job, owner, &pods, &plan)).await?;
     let (made, stayed, managed) = manage(&context, job, owner, &plan).await;
     sync.changed_pods(made, plan.delete.len() + plan.remove.len());
     let mut status = plan.status.clone();
@@ -163,6 +165,9 @@ pub(super) fn body(job: &Job, owner: Owner<'_>, seat: NewPod) -> Value {
         finalizers.push(json!(TRACKING));
     }
     pod["metadata"]["finalizers"] = json!(finalizers);
+    if let Some(name) = gang::group_name(job) {
+        pod["spec"]["schedulingGroup"] = json!({ "podGroupName": name });
+    }
     let Some(index) = seat.index else { return pod };
     let suffix = format!("-{index}-");
     let prefix: String = job.metadata.name.chars().take(PREFIX_MAX - suffix.len()).collect();
