@@ -88,6 +88,8 @@ static ATTEMPTS: LazyLock<Family<Attempt, Counter>> = LazyLock::new(Family::defa
 static ATTEMPT_SECONDS: LazyLock<Family<Attempt, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.001, 15)));
 static SLI_SECONDS: LazyLock<Family<Attempts, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.01, 20)));
 static STEP_SECONDS: LazyLock<Family<Step, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.0001, 12)));
+static ALGORITHM_SECONDS: LazyLock<Histogram> = LazyLock::new(|| doubling(0.001, 15));
+static VOLUME_SECONDS: LazyLock<Histogram> = LazyLock::new(|| doubling(0.001, 20));
 static TRIES: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 5));
 static UNSCHEDULABLE_PODS: LazyLock<Family<Refusing, Gauge>> = LazyLock::new(Family::default);
 /// The label sets that [`UNSCHEDULABLE_PODS`] currently has.
@@ -110,6 +112,10 @@ pub fn register(registry: &mut Registry) {
         "Time from a pod's arrival in the queue to its binding",
         SLI_SECONDS.clone(),
     );
+    let help = "Time to select a node, or to find that none fits";
+    registry.register("scheduler_scheduling_algorithm_duration_seconds", help, ALGORITHM_SECONDS.clone());
+    let help = "Time until a pod's volumes were provisioned and bound";
+    registry.register("scheduler_volume_scheduling_duration_seconds", help, VOLUME_SECONDS.clone());
     let help = "Latency of each scheduling extension point";
     registry.register("scheduler_framework_extension_point_duration_seconds", help, STEP_SECONDS.clone());
     registry.register("scheduler_pod_scheduling_attempts", "Attempts until a pod was bound", TRIES.clone());
@@ -137,6 +143,13 @@ pub(crate) fn count_attempt(profile: &str, outcome: Outcome, took: Duration) {
     let labels = Attempt { profile: profile.to_owned(), result };
     ATTEMPTS.get_or_create(&labels).inc();
     ATTEMPT_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
+    if outcome != Outcome::Error {
+        ALGORITHM_SECONDS.observe(took.as_secs_f64());
+    }
+}
+
+pub(crate) fn observe_volumes(took: Duration) {
+    VOLUME_SECONDS.observe(took.as_secs_f64());
 }
 
 /// Records a bound pod's end-to-end latency and number of attempts.
@@ -189,6 +202,20 @@ mod tests {
     use std::thread;
 
     use super::*;
+
+    #[test]
+    fn histograms_of_the_standard_dashboard_have_observations() {
+        let mut registry = Registry::default();
+        register(&mut registry);
+        count_attempt("dashboard", Outcome::Scheduled, Duration::ZERO);
+        observe_volumes(Duration::ZERO);
+        observe_bound(Duration::ZERO, 1);
+        let page = kontiki_metrics::text(&registry).unwrap_or_default();
+        for name in ["scheduling_attempt", "scheduling_algorithm", "pod_scheduling_sli", "volume_scheduling"] {
+            let count = format!("scheduler_{name}_duration_seconds_count");
+            assert!(page.lines().any(|line| line.starts_with(&count) && !line.ends_with(" 0")), "{name}: {page}");
+        }
+    }
 
     #[test]
     fn extension_point_metrics_use_kubernetes_names() {

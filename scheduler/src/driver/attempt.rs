@@ -129,10 +129,12 @@ impl Attempt {
             report::write(client, pod, report::expected(pod, Some(node))).await;
         }
         if !self.volumes.is_empty() {
+            let began = Instant::now();
             let turn = self.permit().await;
             bind::request_volumes(client, node, &self.volumes).await?;
             drop(turn);
             self.unless_recalled(bind::volumes(client, node, &self.volumes)).await?;
+            metrics::observe_volumes(began.elapsed());
         }
         let turn = self.permit().await;
         let prepare = claims::allocate(client, pod, &self.devices, &self.claims, &self.given).await?;
