@@ -3,6 +3,7 @@
 //! A node's generation increases with every change to the node or its pods, so a result computed for a node stays valid while
 //! its generation is unchanged. Invariant: a pod is on at most one node.
 
+mod index;
 mod storage;
 
 use std::{
@@ -13,7 +14,7 @@ use std::{
 use ahash::AHashMap;
 
 pub use self::storage::AssumedVolume;
-use self::storage::Selected;
+use self::{index::PodIndex, storage::Selected};
 use crate::{
     devices::Inventory,
     model::{
@@ -97,6 +98,8 @@ pub struct Cluster {
     node_by_pod: AHashMap<String, String>,
     /// Pods on nodes that are not in the cache, by node name.
     pods_on_unknown_nodes: HashMap<String, Vec<Arc<Pod>>>,
+    /// Covers the pods on the nodes in `slots`.
+    pub(crate) index: PodIndex,
     generation: u64,
     /// Size in bytes of each image, and the number of nodes that have it.
     images: HashMap<String, (i64, usize)>,
@@ -134,9 +137,21 @@ pub struct Cluster {
 impl Cluster {
     /// Iterates over the nodes and their slots in evaluation order, which is round-robin across zones.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = (usize, &NodeInfo)> {
-        self.order
-            .iter()
-            .map(|slot| (*slot, self.slots[*slot].as_ref().unwrap_or_else(|| unreachable!("ordered slots are filled"))))
+        self.order.iter().map(|slot| (*slot, self.at(*slot)))
+    }
+
+    /// The nodes' slots in evaluation order.
+    pub(crate) fn order(&self) -> &[usize] {
+        &self.order
+    }
+
+    /// The node in a slot that is in use.
+    pub(crate) fn at(&self, slot: usize) -> &NodeInfo {
+        self.slots[slot].as_ref().unwrap_or_else(|| unreachable!("ordered and indexed slots are filled"))
+    }
+
+    pub(crate) fn slot_of(&self, name: &str) -> Option<usize> {
+        self.by_name.get(name).copied()
     }
 
     /// Number of nodes.
@@ -208,6 +223,7 @@ impl Cluster {
             }
             self.generation += 1;
             info.generation = self.generation;
+            info.pods.iter().for_each(|pod| self.index.count(pod, slot, 1));
             self.slots[slot] = Some(info);
             self.by_name.insert(name.clone(), slot);
             self.order_is_stale = true;
@@ -220,6 +236,7 @@ impl Cluster {
         self.count_images(name, -1);
         let Some(slot) = self.by_name.remove(name) else { return };
         if let Some(info) = self.slots[slot].take().filter(|info| !info.pods.is_empty()) {
+            info.pods.iter().for_each(|pod| self.index.count(pod, slot, -1));
             self.pods_on_unknown_nodes.insert(name.to_owned(), info.pods);
         }
         self.order_is_stale = true;
@@ -260,7 +277,8 @@ impl Cluster {
     pub fn place(&mut self, pod: Arc<Pod>, node: &str) {
         let uid = pod.metadata.uid.clone();
         self.displace(&uid);
-        if self.by_name.contains_key(node) {
+        if let Some(slot) = self.slot_of(node) {
+            self.index.count(&pod, slot, 1);
             self.change(node, |info| info.add(pod));
         } else {
             self.pods_on_unknown_nodes.entry(node.to_owned()).or_default().push(pod);
@@ -271,7 +289,10 @@ impl Cluster {
     /// Removes a pod from its node and returns the node's name.
     pub fn displace(&mut self, uid: &str) -> Option<String> {
         let node = self.node_by_pod.remove(uid)?;
-        if self.by_name.contains_key(&node) {
+        if let Some(slot) = self.slot_of(&node) {
+            if let Some(pod) = self.slots[slot].iter().flat_map(|info| &info.pods).find(|pod| pod.metadata.uid == uid) {
+                self.index.count(pod, slot, -1);
+            }
             self.change(&node, |info| info.remove(uid));
         } else if let Some(pods) = self.pods_on_unknown_nodes.get_mut(&node) {
             pods.retain(|pod| pod.metadata.uid != uid);

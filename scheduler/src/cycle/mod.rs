@@ -1,6 +1,8 @@
 //! The scheduling cycle: takes a pod and the cluster, and returns a node or the reasons why none fits. Pure except for results
 //! cached from earlier cycles for speed: the same cluster state yields the same decision.
 
+#[cfg(test)]
+mod index_tests;
 pub mod message;
 mod search;
 mod shapes;
@@ -11,7 +13,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 pub use self::search::wanted;
 use self::{
-    search::{Found, search},
+    search::{Found, candidates, search},
     shapes::Shapes,
 };
 use crate::{
@@ -99,25 +101,22 @@ impl Scheduler {
             return unresolvable(&refusal, message, forgets_nomination);
         }
         ended(ExtensionPoint::PreFilter, StepStatus::Success);
-        let nodes: Vec<(usize, &NodeInfo)> = cluster.nodes().collect();
-        let start = self.start % nodes.len();
         let Found { shape, fitting, refusals, left_out, evaluated: looked, global } =
-            match search(pod, &nodes, start, cluster, shape) {
+            match search(pod, candidates(pod, cluster, self.start), cluster, shape) {
                 Ok(found) => found,
                 Err(refusal) => return unresolvable(&refusal, message::aborted(&refusal), true),
             };
         ended(ExtensionPoint::Filter, StepStatus::Success);
         if fitting.is_empty() {
             let refused: Vec<_> =
-                refusals.into_iter().map(|(index, refusal)| (nodes[index].1, shape.local(nodes[index].0), refusal)).collect();
+                refusals.into_iter().map(|(slot, refusal)| (cluster.at(slot), shape.local(slot), refusal)).collect();
             let refused = self::refuse(pod, &shape.subject, cluster, &global, &refused, left_out, self.turn);
             let has_room = refused.preemption.is_some();
             ended(ExtensionPoint::PostFilter, if has_room { StepStatus::Success } else { StepStatus::Unschedulable });
             return Decision::Refused(Box::new(refused));
         }
-        self.start = (start + looked) % nodes.len();
-        let known: Vec<(&NodeInfo, &Local)> =
-            fitting.iter().map(|index| (nodes[*index].1, shape.local(nodes[*index].0))).collect();
+        self.start = (self.start + looked) % cluster.len();
+        let known: Vec<(&NodeInfo, &Local)> = fitting.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))).collect();
         // Skip scoring if only one node is feasible, or if the pod's nominated node is feasible.
         let only = known.first().filter(|_| known.len() == 1);
         let settled = only.or_else(|| known.iter().find(|(info, _)| info.name() == pod.status.nominated_node_name));
@@ -141,11 +140,10 @@ impl Scheduler {
         pre_filter(pod, cluster).map_or(Ok(()), Err)?;
         let shape = self.shapes.of(pod, cluster);
         dynamic_resources::before_filters(&shape.subject).map_or(Ok(()), Err)?;
-        let nodes: Vec<(usize, &'a NodeInfo)> = cluster.nodes().collect();
-        let found = search(pod, &nodes, 0, cluster, shape)?;
+        let found = search(pod, candidates(pod, cluster, 0), cluster, shape)?;
         Ok(Filtered {
-            feasible: found.fitting.iter().map(|index| nodes[*index].1).collect(),
-            rejected: found.refusals.into_iter().map(|(index, rejection)| (nodes[index].1, rejection)).collect(),
+            feasible: found.fitting.iter().map(|slot| cluster.at(*slot)).collect(),
+            rejected: found.refusals.into_iter().map(|(slot, rejection)| (cluster.at(slot), rejection)).collect(),
         })
     }
 }

@@ -1,7 +1,5 @@
 //! Finds feasible nodes for a pod: checks nodes in turn until enough of them fit.
 
-use std::collections::BTreeSet;
-
 use super::shapes::Shape;
 use crate::{
     cluster::{Cluster, NodeInfo},
@@ -28,7 +26,7 @@ pub fn wanted(nodes: usize) -> usize {
     (nodes * percent / 100).max(SAMPLED_FROM)
 }
 
-/// The result of a search. Nodes are identified by their index in the input.
+/// The result of a search. Nodes are identified by their slot.
 pub struct Found<'a> {
     /// The cached per-node results.
     pub shape: &'a Shape,
@@ -40,89 +38,52 @@ pub struct Found<'a> {
     pub left_out: usize,
     /// Number of nodes evaluated.
     pub evaluated: usize,
-    /// Cluster-wide state, computed only if the pod depends on it.
+    /// Cluster-wide state.
     pub global: Global<'a>,
 }
 
-/// Filters nodes, beginning at `start`. Fails if a filter returns an error that aborts the whole search.
+/// Filters the nodes in the slots `candidates`. Fails if a filter returns an error that aborts the whole search.
 pub fn search<'a>(
     pod: &Pod,
-    nodes: &[(usize, &'a NodeInfo)],
-    start: usize,
-    cluster: &Cluster,
+    candidates: impl Iterator<Item = usize>,
+    cluster: &'a Cluster,
     shape: &'a mut Shape,
 ) -> Result<Found<'a>, Rejection> {
-    let names = pod.spec.node_affinity.names();
-    let (candidates, left_out) = candidates(pod, nodes, names.as_ref(), start);
-    let wanted = wanted(nodes.len());
-    let mut results = FilterResults { fitting: Vec::with_capacity(wanted), refusals: Vec::new(), looked: 0 };
-    let together = nodes.iter().any(|(_, info)| info.with_affinity > 0) || shape.subject.needs_global_state();
-    if together {
-        // Each node's result depends on the pods of all other nodes.
-        for (slot, info) in nodes {
-            refresh(shape, *slot, info, cluster)?;
+    let related = shape.subject.related_nodes(cluster);
+    // After this, any node with a stale result is unrelated.
+    related.iter().for_each(|slot| shape.refresh(*slot, cluster, true));
+    // A hard spread constraint also depends on the domains that have no matching pod.
+    let summed = if shape.subject.hard.is_empty() { related.as_slice() } else { cluster.order() };
+    summed.iter().for_each(|slot| shape.refresh(*slot, cluster, false));
+    let global = Global::of(&shape.subject, summed.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))));
+    let (names, wanted) = (pod.spec.node_affinity.names(), wanted(cluster.len()));
+    let (mut fitting, mut refusals, mut left_out) = (Vec::with_capacity(wanted), Vec::new(), 0);
+    for slot in candidates {
+        let info = cluster.at(slot);
+        if names.as_ref().is_some_and(|names| !names.contains(info.name())) {
+            left_out += 1;
+            continue;
         }
-    } else {
-        // Evaluate nodes lazily, only until enough are feasible.
-        for index in candidates.iter().copied() {
-            if results.fitting.len() >= wanted {
-                break;
-            }
-            let (slot, info) = nodes[index];
-            refresh(shape, slot, info, cluster)?;
-            results.add(index, filter_with_nominated_pods(pod, &shape.subject, info, cluster, shape.local(slot), None));
+        shape.refresh(slot, cluster, false);
+        if let Some(refusal) = shape.local(slot).late.as_ref().filter(|refusal| refusal.everywhere) {
+            return Err(refusal.clone());
         }
-    }
-    let shape = &*shape;
-    let mut global = Global::default();
-    if together {
-        global = Global::of(&shape.subject, nodes.iter().map(|(slot, info)| (*info, shape.local(*slot))));
-        for index in candidates {
-            if results.fitting.len() >= wanted {
-                break;
-            }
-            let (slot, info) = nodes[index];
-            results.add(index, filter_with_nominated_pods(pod, &shape.subject, info, cluster, shape.local(slot), Some(&global)));
+        match filter_with_nominated_pods(pod, &shape.subject, info, cluster, shape.local(slot), Some(&global)) {
+            None => fitting.push(slot),
+            Some(refusal) => refusals.push((slot, refusal)),
+        }
+        if fitting.len() >= wanted {
+            break;
         }
     }
-    let FilterResults { fitting, refusals, looked } = results;
-    Ok(Found { shape, fitting, refusals, left_out, evaluated: looked, global })
+    Ok(Found { shape, evaluated: fitting.len() + refusals.len(), fitting, refusals, left_out, global })
 }
 
-/// The filter results so far.
-struct FilterResults {
-    fitting: Vec<usize>,
-    refusals: Vec<(usize, Rejection)>,
-    looked: usize,
-}
-
-impl FilterResults {
-    fn add(&mut self, index: usize, refusal: Option<Rejection>) {
-        self.looked += 1;
-        match refusal {
-            None => self.fitting.push(index),
-            Some(refusal) => self.refusals.push((index, refusal)),
-        }
-    }
-}
-
-/// Re-evaluates a node if it has changed. Fails if its rejection aborts the search.
-fn refresh(shape: &mut Shape, slot: usize, info: &NodeInfo, cluster: &Cluster) -> Result<(), Rejection> {
-    shape.refresh(slot, info, cluster);
-    let last_word = shape.local(slot).late.as_ref().filter(|refusal| refusal.everywhere);
-    last_word.map_or(Ok(()), |refusal| Err(refusal.clone()))
-}
-
-/// Returns the node indexes to evaluate (the nominated node first, then circularly from `start`) and the number skipped.
-fn candidates(pod: &Pod, nodes: &[(usize, &NodeInfo)], names: Option<&BTreeSet<&str>>, start: usize) -> (Vec<usize>, usize) {
-    let nominated = &pod.status.nominated_node_name;
-    let first = if nominated.is_empty() { None } else { nodes.iter().position(|(_, info)| info.name() == nominated) };
-    let around = (0..nodes.len()).map(|offset| (start + offset) % nodes.len()).filter(|index| Some(*index) != first);
-    let all: Vec<usize> = first.into_iter().chain(around).collect();
-    let Some(names) = names else { return (all, 0) };
-    let kept: Vec<usize> = all.into_iter().filter(|index| names.contains(nodes[*index].1.name())).collect();
-    let left_out = nodes.len() - kept.len();
-    (kept, left_out)
+/// Iterates over the slots of all nodes: the nominated node first, then circularly from position `start`.
+pub fn candidates<'a>(pod: &Pod, cluster: &'a Cluster, start: usize) -> impl Iterator<Item = usize> + use<'a> {
+    let first = cluster.slot_of(&pod.status.nominated_node_name);
+    let (before, after) = cluster.order().split_at(start % cluster.order().len().max(1));
+    first.into_iter().chain(after.iter().chain(before).copied().filter(move |slot| Some(*slot) != first))
 }
 
 /// Filters a node both with and without its nominated pods of equal or higher priority. Returns the first rejection.

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use crate::{
-    cluster::{Cluster, Generations, NodeInfo},
+    cluster::{Cluster, Generations},
     model::{Pod, pod::Shape as Key},
     plugins::{
         local::{Local, PodContext},
@@ -28,7 +28,8 @@ pub struct Shape {
     surroundings: Generations,
     workloads_generation: u64,
     used: u64,
-    locals: Vec<Local>,
+    /// By node slot. Boxed, because a small workload is evaluated on few of the nodes.
+    locals: Vec<Option<Box<Local>>>,
 }
 
 impl Shapes {
@@ -55,7 +56,7 @@ impl Shapes {
         });
         (shape.used, shape.workloads_generation) = (self.clock, cluster.workloads_generation());
         if shape.locals.len() < cluster.slots() {
-            shape.locals.resize_with(cluster.slots(), Local::default);
+            shape.locals.resize_with(cluster.slots(), || None);
         }
         shape
     }
@@ -69,15 +70,16 @@ impl Shape {
             && pod_topology_spread::soft_constraints(&self.subject.pod, cluster).0 != self.subject.soft
     }
 
-    /// Re-evaluates a node if its generation has changed.
-    pub fn refresh(&mut self, slot: usize, info: &NodeInfo, cluster: &Cluster) {
-        if self.locals[slot].generation != info.generation {
-            self.locals[slot] = Local::of(&self.subject, info, cluster);
+    /// Re-evaluates a node if its generation has changed; see [`Local::evaluate`].
+    pub fn refresh(&mut self, slot: usize, cluster: &Cluster, is_related: bool) {
+        let info = cluster.at(slot);
+        if self.locals[slot].as_ref().is_none_or(|local| local.generation != info.generation) {
+            self.locals[slot] = Some(Box::new(Local::evaluate(&self.subject, info, cluster, is_related)));
         }
     }
 
-    /// Returns the cached result for a node.
+    /// Returns the result for a node that has been refreshed.
     pub fn local(&self, slot: usize) -> &Local {
-        &self.locals[slot]
+        self.locals[slot].as_deref().unwrap_or_else(|| unreachable!("a node is refreshed before its result is read"))
     }
 }

@@ -24,7 +24,7 @@ pub type Domains<'a> = AHashMap<&'a str, Domain>;
 pub type Sums<'a> = AHashMap<&'a str, AHashMap<&'a str, i64>>;
 
 /// Per-node results for one pod, summed by topology domain.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Global<'a> {
     /// Domains of each hard constraint.
     pub hard: Vec<Domains<'a>>,
@@ -47,8 +47,8 @@ pub struct Global<'a> {
 }
 
 impl<'a> Global<'a> {
-    /// Sums the results of all nodes.
-    pub fn of(subject: &'a PodContext, nodes: impl Iterator<Item = (&'a NodeInfo, &'a Local)>) -> Self {
+    /// Sums the results of nodes. Without hard spread constraints, only [`PodContext::related_nodes`] contribute.
+    pub fn of<'l>(subject: &PodContext, nodes: impl Iterator<Item = (&'a NodeInfo, &'l Local)>) -> Self {
         let spec = &subject.pod.spec;
         let mut global = Self {
             hard: vec![Domains::default(); subject.hard.len()],
@@ -63,7 +63,7 @@ impl<'a> Global<'a> {
     }
 
     /// Adds one node's results, or subtracts them if `sign` is -1. Call [`Global::settle`] afterwards.
-    pub fn add(&mut self, subject: &'a PodContext, info: &'a NodeInfo, local: &'a Local, sign: i64) {
+    pub fn add(&mut self, subject: &PodContext, info: &'a NodeInfo, local: &Local, sign: i64) {
         let labels = &info.node.metadata.labels;
         let value = |key: &str| labels.get(key).map(String::as_str);
         for (domains, counts, constraints, soft) in
@@ -100,8 +100,8 @@ impl<'a> Global<'a> {
         for (sums, own) in [(&mut self.existing_anti_affinity, &local.kept_out), (&mut self.affinity_weights, &local.preferences)]
         {
             for (key, amount) in own {
-                if let Some(value) = value(key) {
-                    *sums.entry(key.as_str()).or_default().entry(value).or_default() += sign * amount;
+                if let Some((key, value)) = labels.get_key_value(key) {
+                    *sums.entry(key.as_str()).or_default().entry(value.as_str()).or_default() += sign * amount;
                 }
             }
         }

@@ -42,6 +42,12 @@ impl PodContext {
         Self { hard, soft, soft_wants_all, exclusive_claims, meets_itself, devices, pod }
     }
 
+    /// The slots of the nodes whose pods can affect the result on other nodes.
+    pub fn related_nodes(&self, cluster: &Cluster) -> Vec<usize> {
+        let spread = self.hard.iter().chain(&self.soft).map(|constraint| &constraint.selector);
+        cluster.index.related(&self.pod, spread, &self.exclusive_claims, cluster.slots())
+    }
+
     /// Whether the pod needs cluster-wide state, even if no existing pod has affinity terms.
     #[must_use]
     pub fn needs_global_state(&self) -> bool {
@@ -93,6 +99,12 @@ impl Local {
     /// Runs the plugins on one node.
     #[must_use]
     pub fn of(subject: &PodContext, info: &NodeInfo, cluster: &Cluster) -> Self {
+        Self::evaluate(subject, info, cluster, true)
+    }
+
+    /// Like [`Local::of`], but does not count the pods of a node that is not among [`PodContext::related_nodes`].
+    #[must_use]
+    pub fn evaluate(subject: &PodContext, info: &NodeInfo, cluster: &Cluster, is_related: bool) -> Self {
         let pod = &*subject.pod;
         let mut local = Self { generation: info.generation, refusal: filter(pod, info, cluster), ..Self::default() };
         let mut devices = 0;
@@ -112,6 +124,8 @@ impl Local {
             let (taints, affinity) = (taint_toleration::score(pod, info), node_affinity::score(pod, info));
             local.scores = Scores { taints, affinity, devices, settled };
         }
+        let empty = (!is_related).then(|| NodeInfo::new(Arc::clone(&info.node)));
+        let info = empty.as_ref().unwrap_or(info);
         local.hard = pod_topology_spread::counts(pod, &subject.hard, true, info);
         local.soft = pod_topology_spread::counts(pod, &subject.soft, subject.soft_wants_all, info);
         inter_pod_affinity::count_matches(pod, info, cluster, &mut local);
