@@ -5,7 +5,7 @@ use std::{net::IpAddr, sync::Arc};
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
-use kontiki_api::{field::FieldError, status::Status};
+use kontiki_api::{field::FieldError, object::Handoff, status::Status};
 use kontiki_proto::api::{Encoding, Outcome};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -35,6 +35,8 @@ pub struct Call {
     pub until: Option<Instant>,
     /// Set for a gRPC call: the encoding of the objects in the response.
     pub grpc: Option<Encoding>,
+    /// Set for a list or watch of an informer in this process.
+    pub handoff: Option<Handoff>,
 }
 
 impl Call {
@@ -58,6 +60,7 @@ impl Call {
             warnings: Warnings::default(),
             until: None,
             grpc: None,
+            handoff: None,
         }
     }
 

@@ -208,7 +208,8 @@ impl Handle {
         let (mut head, body) = request.into_parts();
         let notes = head.extensions.remove::<audit::EarlyAnnotations>().unwrap_or_default();
         let peer = head.extensions.get::<SocketAddr>().map(SocketAddr::ip);
-        let call = Call { body, ..Call::new(user.into(), info, head, peer) };
+        let handoff = head.extensions.remove();
+        let call = Call { body, handoff, ..Call::new(user.into(), info, head, peer) };
         Box::pin(self.server.handle(call, notes))
     }
 

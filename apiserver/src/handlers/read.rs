@@ -5,6 +5,7 @@ use std::sync::Arc;
 use http::{Response, StatusCode};
 use kontiki_api::{
     field::FieldError,
+    object::Handoff,
     registry::Resource,
     resources::{JOBS, NODES, PODS, RESOURCE_SLICES},
     selector::{FieldSelector, FieldTerm, LabelSelector},
@@ -13,7 +14,8 @@ use kontiki_api::{
 
 use super::encode;
 use crate::{
-    negotiate,
+    audit::Level,
+    negotiate::{self, Accepted},
     request::RequestInfo,
     response::Body,
     service::{ApiServer, Call},
@@ -43,7 +45,17 @@ pub async fn list(server: &ApiServer, call: &Call, resource: &'static Resource) 
     if is_routing_view(resource, &call.info) {
         page.objects = page.objects.iter().map(|node| Arc::clone(&node.routing_node().object)).collect();
     }
+    // An audit event that records the response needs the items in it.
+    let is_recorded = call.entry.as_ref().is_some_and(|entry| entry.level() >= Level::RequestResponse);
+    if let Some(handoff) = handoff(call, resource, &accepted).filter(|_| !is_recorded) {
+        page.objects.drain(..).for_each(|object| handoff.push(object.namespace(), object.name(), &object.encoded));
+    }
     encode::list(resource, &page, &accepted, encode::include_object(&call.info)?)
+}
+
+/// The request's handoff, if the client would receive the objects exactly as they are cached.
+pub(super) fn handoff(call: &Call, resource: &Resource, accepted: &Accepted) -> Option<Handoff> {
+    call.handoff.clone().filter(|_| accepted.is_plain() && resource.conversion.is_none())
 }
 
 /// Whether a list or watch requests `nodes?view=routing`. Any other view yields whole objects, which contain every view.

@@ -5,7 +5,7 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 use bytes::Bytes;
 use http::{Method, Request, header};
 use http_body_util::BodyExt;
-use kontiki_api::{resources::ResourceKey, status::Status};
+use kontiki_api::{object::Handoff, resources::ResourceKey, status::Status};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
@@ -37,13 +37,14 @@ pub struct Client {
     user_agent: Arc<str>,
     controller: Option<ControllerName>,
     view: &'static str,
+    handoff: Option<Handoff>,
 }
 
 impl Client {
     /// Creates a client that sends `user_agent` as its `User-Agent` header.
     #[must_use]
     pub fn new(transport: Arc<dyn Transport>, user_agent: &str) -> Self {
-        Self { transport, user_agent: user_agent.into(), controller: None, view: "" }
+        Self { transport, user_agent: user_agent.into(), controller: None, view: "", handoff: None }
     }
 
     /// Returns a copy of this client whose requests carry a [`ControllerName`]. It shares the transport, and with it the fencing
@@ -58,6 +59,12 @@ impl Client {
     #[must_use]
     pub fn with_view(&self, view: &'static str) -> Self {
         Self { view, ..self.clone() }
+    }
+
+    /// Returns a client for one list or watch, and the queue in which a server in this process puts the objects.
+    pub(crate) fn with_handoff(&self) -> (Self, Handoff) {
+        let handoff = Handoff::default();
+        (Self { handoff: Some(handoff.clone()), ..self.clone() }, handoff)
     }
 
     /// Returns a copy of this client with its transport wrapped by `transport`.
@@ -254,6 +261,9 @@ impl Client {
         }
         if let Some(controller) = self.controller {
             request = request.extension(controller);
+        }
+        if let Some(handoff) = &self.handoff {
+            request = request.extension(handoff.clone());
         }
         let request = request.body(body).map_err(|error| Error::Encode { path: path.to_owned(), message: error.to_string() })?;
         self.transport.send(request).await

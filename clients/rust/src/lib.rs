@@ -29,6 +29,8 @@ pub mod list_watch;
 pub mod metadata;
 pub mod metrics;
 pub mod params;
+#[doc(hidden)]
+pub mod projection;
 pub mod queue;
 pub mod reflector;
 mod retry;

@@ -6,7 +6,10 @@
 
 use std::{ops::Range, time::Duration};
 
-use kontiki_api::resources::ResourceKey;
+use kontiki_api::{
+    object::{Handoff, SharedObject},
+    resources::ResourceKey,
+};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use tokio_util::sync::CancellationToken;
@@ -57,6 +60,12 @@ pub trait Sink: Send + 'static {
     /// The object cannot be decoded. It is skipped, and its previous state is kept.
     fn put(&mut self, object: &[u8]) -> Result<String, serde_json::Error>;
 
+    /// Like [`Self::put`], for an object from the watch cache of a server in this process.
+    #[doc(hidden)]
+    fn put_shared(&mut self, object: &SharedObject) -> Result<String, serde_json::Error> {
+        self.put(&object.encoded.bytes())
+    }
+
     /// Handles a deletion; `object` is the final state.
     ///
     /// # Errors
@@ -95,7 +104,7 @@ struct Meta {
 
 impl<S: Sink> Source for ListWatcher<S> {
     type Item = ();
-    type Stream = WatchStream;
+    type Stream = (WatchStream, Handoff);
     type Error = Error;
     const JITTER: Range<f64> = 0.5..1.0;
 
@@ -106,11 +115,15 @@ impl<S: Sink> Source for ListWatcher<S> {
             limit: PAGE,
             ..ListParams::default()
         };
+        let (client, handoff) = self.client.with_handoff();
         self.sink.begin_list();
         loop {
-            let page: List<Box<RawValue>> = self.client.list(self.key, &self.options.namespace, &params).await?;
+            let page: List<Box<RawValue>> = client.list(self.key, &self.options.namespace, &params).await?;
             for object in page.items {
                 self.take(object.get().as_bytes(), S::put)?;
+            }
+            while let Some(object) = handoff.pop() {
+                self.take_shared(&object)?;
             }
             if page.metadata.continue_token.is_empty() {
                 self.sink.end_list();
@@ -121,20 +134,27 @@ impl<S: Sink> Source for ListWatcher<S> {
         }
     }
 
-    async fn open(&mut self) -> Result<WatchStream, Error> {
+    async fn open(&mut self) -> Result<Self::Stream, Error> {
         let params = WatchParams {
             label_selector: self.options.label_selector.clone(),
             field_selector: self.options.field_selector.clone(),
             resource_version: self.version.clone(),
             timeout_seconds: rand::random_range(WATCH_SECONDS..2 * WATCH_SECONDS),
         };
-        self.client.watch(self.key, &self.options.namespace, &params).await
+        let (client, handoff) = self.client.with_handoff();
+        Ok((client.watch(self.key, &self.options.namespace, &params).await?, handoff))
     }
 
-    async fn next(&mut self, events: &mut WatchStream) -> Result<Option<()>, Error> {
+    async fn next(&mut self, (events, handoff): &mut Self::Stream) -> Result<Option<()>, Error> {
         while let Some(event) = events.next().await? {
             self.version = match event {
-                WatchEvent::Added(object) | WatchEvent::Modified(object) => self.take(&object, S::put)?,
+                WatchEvent::Added(object) | WatchEvent::Modified(object) => {
+                    let shared = if object == Handoff::PLACEHOLDER { handoff.pop() } else { None };
+                    match shared {
+                        Some(shared) => self.take_shared(&shared)?,
+                        None => self.take(&object, S::put)?,
+                    }
+                }
                 WatchEvent::Deleted(object) => self.take(&object, S::delete)?,
                 WatchEvent::Bookmark(object) => self.take(&object, |_, object| Ok(Head::of(object)?.resource_version))?,
             };
@@ -158,6 +178,10 @@ impl<S: Sink> Source for ListWatcher<S> {
 }
 
 impl<S: Sink> ListWatcher<S> {
+    fn take_shared(&mut self, object: &SharedObject) -> Result<String, Error> {
+        self.sink.put_shared(object).or_else(|error| self.take(&object.encoded.bytes(), |_, _| Err(error)))
+    }
+
     /// Passes an object to the sink and returns its resource version. An undecodable object is skipped, because a retry would
     /// fail again and block the objects after it.
     fn take(
@@ -227,7 +251,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn undecodable_object_does_not_block_other_objects() {
-        let (client, cancel) = (Client::new(Arc::new(Broken), "test"), CancellationToken::new());
+        skips_undecodable(Arc::new(Broken)).await;
+        skips_undecodable(Arc::new(InProcess)).await;
+    }
+
+    async fn skips_undecodable(server: Arc<dyn Transport>) {
+        let (client, cancel) = (Client::new(server, "test"), CancellationToken::new());
         let (sender, mut changes) = tokio::sync::mpsc::channel(8);
         let on_change = move |change: &crate::reflector::Change<Number>| drop(sender.try_send(change.key.name.clone()));
         let numbers = Reflector::start(client, PODS, ReflectorOptions::default(), on_change, cancel.clone());
@@ -236,6 +265,29 @@ mod tests {
         let known: Vec<_> = numbers.entries().into_iter().map(|(key, number)| (key.name, number.is)).collect();
         assert_eq!(known, [("a".to_owned(), 1), ("b".to_owned(), 2), ("c".to_owned(), 3)], "b keeps its last decodable state");
         cancel.cancel();
+    }
+
+    /// Like [`Broken`], but hands the objects over as a server in this process does.
+    struct InProcess;
+
+    #[async_trait]
+    impl Transport for InProcess {
+        async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+            let query = request.uri().query().unwrap_or_default();
+            let (body, objects) = if !query.contains("watch=true") {
+                let list = json!({"metadata": {"resourceVersion": "3"}}).to_string();
+                (list, vec![("a", 1, json!(1)), ("b", 2, json!(2)), ("bad", 3, json!("x"))])
+            } else if query.contains("resourceVersion=3") {
+                ("{\"type\":\"MODIFIED\",\"object\":null}\n".repeat(2), vec![("b", 4, json!("x")), ("c", 5, json!(3))])
+            } else {
+                return std::future::pending().await;
+            };
+            for (name, version, is) in objects {
+                let encoded = kontiki_api::object::Encoded::from_value(&object(name, 0, is), version).unwrap();
+                request.extensions().get::<Handoff>().unwrap().push("", name, &encoded);
+            }
+            Ok(http::Response::new(Full::new(Bytes::from(body)).map_err(Into::into).boxed_unsync()))
+        }
     }
 
     /// Each list returns one object, `a`, whose value is the number of lists so far. Every watch gets the same fixed response.

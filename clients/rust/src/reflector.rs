@@ -10,7 +10,10 @@ use std::{
     sync::Arc,
 };
 
-use kontiki_api::resources::ResourceKey;
+use kontiki_api::{
+    object::{Encoded, SharedObject},
+    resources::ResourceKey,
+};
 use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -20,6 +23,7 @@ use crate::{
     client::Client,
     list_watch::{self, Head, Sink},
     metadata,
+    projection::{Project, Update},
 };
 
 /// Identifies an object within its resource.
@@ -97,6 +101,8 @@ impl<T> Clone for Reflector<T> {
 struct Entry<T> {
     object: Arc<T>,
     resource_version: String,
+    /// The sections from which `object` was projected.
+    source: Option<Box<Encoded>>,
 }
 
 /// Returns an object's secondary index keys; see [`Reflector::indexed`].
@@ -105,12 +111,13 @@ pub type Index<T> = fn(&T) -> Vec<String>;
 struct Cache<T> {
     objects: BTreeMap<Arc<ObjectKey>, Entry<T>>,
     index: Index<T>,
+    project: Project<T>,
     by_index_key: HashMap<String, BTreeSet<Arc<ObjectKey>>>,
 }
 
 impl<T> Cache<T> {
     fn new(index: Index<T>) -> Self {
-        Self { objects: BTreeMap::new(), index, by_index_key: HashMap::new() }
+        Self { objects: BTreeMap::new(), index, project: |_| None, by_index_key: HashMap::new() }
     }
 
     /// Inserts an entry, or removes it if `entry` is `None`, and updates the index. Returns the previous object.
@@ -151,6 +158,14 @@ pub struct Prepared<T> {
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> Prepared<T> {
+    /// Sets the function that projects objects from a server in this process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn projecting(self, project: Project<T>) -> Self {
+        self.cache.write().project = project;
+        self
+    }
+
     /// Starts the list-and-watch task, which runs until `cancel` is cancelled.
     pub fn start(self, on_change: impl Fn(&Change<T>) + Send + Sync + 'static, cancel: CancellationToken) {
         let Self { client, key, options, cache, synced } = self;
@@ -187,7 +202,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     pub fn fixed(objects: impl IntoIterator<Item = (ObjectKey, T)>) -> Self {
         let mut state = Cache::new(|_| Vec::new());
         for (key, object) in objects {
-            state.replace(&key, Some(Entry { object: Arc::new(object), resource_version: String::new() }));
+            state.replace(&key, Some(Entry { object: Arc::new(object), resource_version: String::new(), source: None }));
         }
         Self { cache: Arc::new(RwLock::new(state)), synced: watch::channel(true).1, listed: watch::channel(true).1 }
     }
@@ -266,6 +281,28 @@ struct CacheWriter<T> {
 }
 
 impl<T> CacheWriter<T> {
+    fn store(
+        &mut self,
+        key: ObjectKey,
+        resource_version: String,
+        decoded: Result<T, serde_json::Error>,
+        source: Option<Box<Encoded>>,
+    ) -> Result<String, serde_json::Error> {
+        if let (Err(_), Some(listed)) = (&decoded, &mut self.listed)
+            && let Some(Entry { object, resource_version, .. }) = self.cache.read().objects.get(&key)
+        {
+            // The object is undecodable but still exists, so keep its cached state.
+            let kept = Entry { object: Arc::clone(object), resource_version: resource_version.clone(), source: None };
+            listed.insert(key.clone(), kept);
+        }
+        let entry = Entry { object: Arc::new(decoded?), resource_version: resource_version.clone(), source };
+        match &mut self.listed {
+            Some(listed) => drop(listed.insert(key, entry)),
+            None => self.apply(key, Some(entry)),
+        }
+        Ok(resource_version)
+    }
+
     fn apply(&self, key: ObjectKey, entry: Option<Entry<T>>) {
         let new = entry.as_ref().map(|entry| Arc::clone(&entry.object));
         let old = self.cache.write().replace(&key, entry);
@@ -283,18 +320,19 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
     fn put(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
         let Head { key, resource_version } = Head::of(object)?;
         let decoded = metadata::text(object).and_then(serde_json::from_str);
-        if let (Err(_), Some(listed)) = (&decoded, &mut self.listed)
-            && let Some(Entry { object, resource_version }) = self.cache.read().objects.get(&key)
-        {
-            // The object is undecodable but still exists, so keep its cached state.
-            listed.insert(key.clone(), Entry { object: Arc::clone(object), resource_version: resource_version.clone() });
-        }
-        let entry = Entry { object: Arc::new(decoded?), resource_version: resource_version.clone() };
-        match &mut self.listed {
-            Some(listed) => drop(listed.insert(key, entry)),
-            None => self.apply(key, Some(entry)),
-        }
-        Ok(resource_version)
+        self.store(key, resource_version, decoded, None)
+    }
+
+    fn put_shared(&mut self, shared: &SharedObject) -> Result<String, serde_json::Error> {
+        let (key, object) = (ObjectKey::new(&shared.namespace, &shared.name), &shared.encoded);
+        let projected = {
+            let cache = self.cache.read();
+            let previous = cache.objects.get(&key).and_then(|entry| Some((entry.source.as_deref()?, &*entry.object)));
+            (cache.project)(&Update { object, previous })
+        };
+        let source = projected.is_some().then(|| Box::new(object.clone()));
+        let decoded = projected.map_or_else(|| metadata::text(&object.bytes()).and_then(serde_json::from_str), Ok);
+        self.store(key, object.resource_version().to_string(), decoded, source)
     }
 
     fn delete(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
@@ -330,7 +368,7 @@ mod tests {
     #[test]
     fn objects_are_found_by_namespace_and_index_key() {
         let mut state = Cache::new(|value: &u32| vec![if value.is_multiple_of(2) { "even" } else { "odd" }.to_owned()]);
-        let entry = |value: u32| Some(Entry { object: Arc::new(value), resource_version: String::new() });
+        let entry = |value: u32| Some(Entry { object: Arc::new(value), resource_version: String::new(), source: None });
         for (namespace, name, value) in [("a", "x", 1), ("b", "x", 2), ("b", "y", 3), ("c", "x", 4)] {
             state.replace(&ObjectKey::new(namespace, name), entry(value));
         }

@@ -404,3 +404,20 @@ async fn routing_view_reports_only_changes_that_affect_routes() {
         assert_eq!(last["object"]["metadata"]["annotations"], json!({"kontiki.io/pod-network": "{}"}));
     }
 }
+
+#[tokio::test]
+async fn informer_in_the_process_receives_cached_objects_if_authorized() {
+    let (handle, handoff) = (with_maps(&["a"]).await, kontiki_api::object::Handoff::default());
+    let request = |path: &str| Request::builder().uri(path).extension(handoff.clone()).body(Bytes::new()).unwrap();
+    let denied = handle.call(UserInfo::anonymous(), request(MAPS)).await;
+    assert!(denied.status() == StatusCode::FORBIDDEN && handoff.pop().is_none());
+    let list = handle.call(UserInfo::apiserver(), request(MAPS)).await.into_body().collect().await.unwrap().to_bytes();
+    let list: Value = serde_json::from_slice(&list).unwrap();
+    assert!(names(&list).is_empty());
+    assert_eq!(handoff.pop().unwrap().name, "a");
+    let path = format!("{MAPS}?watch=true&resourceVersion={}", version(&list));
+    let mut watcher = Watcher { body: handle.call(UserInfo::apiserver(), request(&path)).await.into_body(), rest: Vec::new() };
+    let created = post(&handle, MAPS, &config_map("b")).await.json();
+    assert_eq!(watcher.next().await.unwrap(), json!({"type": "ADDED", "object": null}));
+    assert_eq!(handoff.pop().unwrap().encoded.value(), created);
+}

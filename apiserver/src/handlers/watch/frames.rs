@@ -4,6 +4,7 @@ use bytes::Bytes;
 use http::HeaderValue;
 use jiff::Timestamp;
 use kontiki_api::{
+    object::Handoff,
     protobuf::encode as protobuf,
     registry::Resource,
     status::Status,
@@ -42,6 +43,7 @@ pub(super) struct Frames {
     expected: usize,
     /// Set if the frames are gRPC messages.
     grpc: Option<EventWriter>,
+    handoff: Option<Handoff>,
     /// The resource version of the event that is being written.
     resource_version: i64,
 }
@@ -52,6 +54,7 @@ impl Frames {
         accepted: Accepted,
         include: IncludeObject,
         grpc: Option<EventWriter>,
+        handoff: Option<Handoff>,
     ) -> Self {
         // Disable pretty-printing, because each JSON event must be one line.
         Self {
@@ -62,6 +65,7 @@ impl Frames {
             written: Vec::new(),
             expected: 0,
             grpc,
+            handoff,
             resource_version: 0,
         }
     }
@@ -83,6 +87,10 @@ impl Frames {
 
     /// Writes an `ADDED` or `MODIFIED` event.
     pub(super) fn state(&mut self, event_type: &str, object: &CachedObject) {
+        if let Some(handoff) = &self.handoff {
+            handoff.push(object.namespace(), object.name(), &object.encoded);
+            return self.write(event_type, Handoff::PLACEHOLDER, Encoding::Json);
+        }
         self.object(event_type, Source::Cached(object));
     }
 

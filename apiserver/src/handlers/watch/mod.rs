@@ -79,6 +79,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     let (sender, receiver) = mpsc::channel(WATCH_QUEUE);
     let namespace = info.namespace_of(resource);
     let grpc = call.grpc.filter(|_| accepted.form == Form::Object).map(EventWriter::new);
+    let handoff = read::handoff(call, resource, &accepted);
     let is_routing_view = read::is_routing_view(resource, info);
     // A change outside the view can move a node into or out of a selection.
     let interest = if is_routing_view && info.parameter("labelSelector").is_empty() && options.fields.terms.is_empty() {
@@ -95,7 +96,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
         is_routing_view,
         labels: options.labels,
         fields: options.fields,
-        frames: Frames::new(resource, accepted.clone(), encode::include_object(info)?, grpc.clone()),
+        frames: Frames::new(resource, accepted.clone(), encode::include_object(info)?, grpc.clone(), handoff),
         bookmarks: options.bookmarks,
         deadline: Instant::now() + options.timeout,
         sender,

@@ -122,7 +122,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Saver<T> {
             tracing::info!(path = %self.file.display(), "no server has responded yet; using the last known state");
             for (namespace, name, object) in objects {
                 // The empty resource version ensures that the first list replaces every restored entry.
-                writer.apply(ObjectKey { namespace, name }, Some(Entry { object, resource_version: String::new() }));
+                writer
+                    .apply(ObjectKey { namespace, name }, Some(Entry { object, resource_version: String::new(), source: None }));
             }
             writer.synced.send_replace(true);
         }
