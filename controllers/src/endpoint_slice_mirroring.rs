@@ -173,10 +173,10 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return write(&context, &context.endpoint_slices, &frame, arrangement).await.map(|()| None);
     };
     let meta = &endpoints.metadata;
-    let mut labels = meta.labels.clone();
+    let mut labels = (*meta.labels).clone();
     labels.insert(SERVICE_NAME.to_owned(), key.name.clone());
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
-    let mut annotations = meta.annotations.clone();
+    let mut annotations = (*meta.annotations).clone();
     annotations.remove(TRIGGERED);
     let frame = SliceTemplate { owner: Owner { key: ENDPOINTS, meta }, labels, annotations, is_mirror: true, changed: |_| {} };
     let skipped = skipped(endpoints);

@@ -143,11 +143,11 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if let Some(have) = &have {
         let known = have.subsets.as_array().map_or(&[][..], Vec::as_slice);
         let marked = have.metadata.annotations.contains_key(OVER_CAPACITY);
-        if known == subsets && have.metadata.labels == labels && marked == truncated {
+        if known == subsets && *have.metadata.labels == labels && marked == truncated {
             return Ok(None);
         }
     }
-    let mut annotations = have.as_ref().map_or_else(Labels::new, |have| have.metadata.annotations.clone());
+    let mut annotations = have.as_ref().map_or_else(Labels::new, |have| Labels::clone(&have.metadata.annotations));
     annotations.remove(OVER_CAPACITY);
     if truncated {
         annotations.insert(OVER_CAPACITY.to_owned(), "truncated".to_owned());

@@ -111,7 +111,7 @@ impl<T: Object + DeserializeOwned> AnyInformer for SharedInformer<T> {
 
     fn start(&self, cancel: CancellationToken) {
         if let Some(Idle { prepared, listeners }) = self.idle.lock().take() {
-            prepared.start(move |change| listeners.iter().for_each(|listener| listener(change)), cancel);
+            prepared.projecting(T::project).start(move |change| listeners.iter().for_each(|listener| listener(change)), cancel);
         }
     }
 

@@ -51,7 +51,7 @@ pub fn name(deployment: &str, hash: &str) -> String {
 
 /// The annotations that ReplicaSets inherit from their Deployment: all except the controller's own.
 pub fn inherited_annotations(meta: &Meta) -> Labels {
-    let mut annotations = meta.annotations.clone();
+    let mut annotations = Labels::clone(&meta.annotations);
     annotations.retain(|key, _| !key.starts_with("deployment.kubernetes.io/") && !key.starts_with("kontiki.io/"));
     annotations
 }

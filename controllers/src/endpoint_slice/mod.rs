@@ -166,7 +166,7 @@ fn enqueue_topology_aware(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKe
 
 /// Labels for a Service's Endpoints and slices: the Service's own, plus the headless label if it applies.
 pub fn labels(service: &Service) -> Labels {
-    let mut labels = service.metadata.labels.clone();
+    let mut labels = Labels::clone(&service.metadata.labels);
     labels.remove(HEADLESS);
     if service.spec.cluster_ip == "None" {
         labels.insert(HEADLESS.to_owned(), String::new());
@@ -303,7 +303,7 @@ pub async fn write(
                 .collect::<Labels>()
         };
         let is_annotated = !frame.is_mirror || others(&meta.annotations) == others(&frame.annotations);
-        if same(&slice.endpoints, &endpoints) && meta.labels == frame.labels && is_annotated {
+        if same(&slice.endpoints, &endpoints) && *meta.labels == frame.labels && is_annotated {
             continue;
         }
         let labels = replacing(&meta.labels, &frame.labels);

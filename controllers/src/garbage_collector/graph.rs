@@ -22,7 +22,7 @@ pub const ORPHAN: &str = "orphan";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     pub key: Arc<ResourceKey>,
-    /// Metadata reduced to identity, owner references, finalizers and deletion timestamp.
+    /// Without labels and annotations.
     pub meta: Arc<Meta>,
 }
 

@@ -4,10 +4,13 @@ mod pod;
 mod selector;
 mod workload;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::LazyLock};
 
 use jiff::Timestamp;
-use kontiki_client::reflector::ObjectKey;
+use kontiki_client::{
+    projection::{Shared, Update},
+    reflector::ObjectKey,
+};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
@@ -47,19 +50,19 @@ pub struct Meta {
     /// The end of the deletion grace period.
     pub deletion_timestamp: Option<Timestamp>,
     pub deletion_grace_period_seconds: Option<i64>,
-    pub labels: Labels,
+    pub labels: Shared<Labels>,
     /// Excludes kubectl's `last-applied-configuration`.
     #[serde(deserialize_with = "annotations")]
-    pub annotations: Labels,
+    pub annotations: Shared<Labels>,
     pub finalizers: Vec<String>,
-    #[serde(deserialize_with = "exact")]
-    pub owner_references: Vec<OwnerReference>,
+    #[serde(deserialize_with = "shared")]
+    pub owner_references: Shared<Vec<OwnerReference>>,
 }
 
-fn annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
+fn annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Shared<Labels>, D::Error> {
     let mut annotations = Option::<Labels>::deserialize(deserializer)?.unwrap_or_default();
     annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
-    Ok(annotations)
+    Ok(annotations.into())
 }
 
 /// Decodes a list without spare capacity. A growing `Vec` allocates at least four items, and most lists in a pod have one.
@@ -69,6 +72,10 @@ fn exact<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Res
     let mut exact = Vec::with_capacity(grown.len());
     exact.append(&mut grown);
     Ok(exact)
+}
+
+fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Shared<Vec<T>>, D::Error> {
+    exact::<D, T>(deserializer).map(Shared::from)
 }
 
 /// Truncates to whole seconds, the precision of API timestamps.
@@ -86,8 +93,13 @@ pub fn scaled_int_or_percent(value: &Value, total: i64, up: bool, default: i64) 
 }
 
 /// An API object with metadata.
-pub trait Object: Send + Sync + 'static {
+pub trait Object: Sized + Send + Sync + 'static {
     fn metadata(&self) -> &Meta;
+
+    /// Builds the object from the watch cache's sections. `None` makes the informer deserialize it.
+    fn project(_: &Update<'_, Self>) -> Option<Self> {
+        None
+    }
 }
 
 macro_rules! objects {
@@ -101,21 +113,13 @@ macro_rules! objects {
 }
 pub(crate) use objects;
 
-objects!(Bare, Pod, Workload);
+objects!(Bare, Workload);
 
 impl Meta {
-    /// A copy with only the identifying fields, owner references, finalizers and deletion timestamp.
+    /// A copy without labels and annotations.
     pub fn identity(&self) -> Self {
-        Self {
-            name: self.name.clone(),
-            namespace: self.namespace.clone(),
-            uid: self.uid.clone(),
-            resource_version: self.resource_version.clone(),
-            deletion_timestamp: self.deletion_timestamp,
-            finalizers: self.finalizers.clone(),
-            owner_references: self.owner_references.clone(),
-            ..Self::default()
-        }
+        static NONE: LazyLock<Shared<Labels>> = LazyLock::new(Shared::default);
+        Self { labels: NONE.clone(), annotations: NONE.clone(), ..self.clone() }
     }
 
     /// The object's cache key: its namespace and name.

@@ -1,11 +1,14 @@
 //! The fields of a pod that the controllers read.
 
 use jiff::{SignedDuration, Timestamp};
-use kontiki_api::taint::Toleration;
-use kontiki_client::reflector::ObjectKey;
+use kontiki_api::{object::SectionName, taint::Toleration};
+use kontiki_client::{
+    projection::{Shared, Update},
+    reflector::ObjectKey,
+};
 use serde::Deserialize;
 
-use super::{Condition, Meta, exact};
+use super::{Condition, Meta, Object, exact, shared};
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -24,21 +27,21 @@ pub struct PodSpec {
     pub subdomain: String,
     /// `Always`, `OnFailure` or `Never`.
     pub restart_policy: String,
-    #[serde(deserialize_with = "exact")]
-    pub containers: Vec<Container>,
+    #[serde(deserialize_with = "shared")]
+    pub containers: Shared<Vec<Container>>,
     /// Includes sidecars.
-    #[serde(deserialize_with = "exact")]
-    pub init_containers: Vec<Container>,
-    #[serde(deserialize_with = "exact")]
-    pub tolerations: Vec<Toleration>,
-    #[serde(deserialize_with = "exact")]
-    pub volumes: Vec<Volume>,
+    #[serde(deserialize_with = "shared")]
+    pub init_containers: Shared<Vec<Container>>,
+    #[serde(deserialize_with = "shared")]
+    pub tolerations: Shared<Vec<Toleration>>,
+    #[serde(deserialize_with = "shared")]
+    pub volumes: Shared<Vec<Volume>>,
     /// Pod-level resources.
     pub resources: Resources,
     /// Dynamic resource allocation (DRA) claims.
     pub resource_claims: Vec<PodResourceClaim>,
     /// Read only to find the target node of a DaemonSet pod.
-    affinity: Option<Box<Affinity>>,
+    affinity: Option<Shared<Affinity>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -97,6 +100,7 @@ pub struct ContainerPort {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Volume {
+    /// The token volume's name may lack its random suffix.
     pub name: String,
     pub persistent_volume_claim: Option<ClaimSource>,
     pub ephemeral: Option<EphemeralSource>,
@@ -133,7 +137,7 @@ pub struct PodStatus {
     pub reason: String,
     #[serde(deserialize_with = "exact")]
     pub conditions: Vec<Condition>,
-    #[serde(rename = "podIPs")]
+    #[serde(rename = "podIPs", deserialize_with = "exact")]
     pub pod_ips: Vec<PodIp>,
     /// When the kubelet accepted the pod.
     pub start_time: Option<Timestamp>,
@@ -197,6 +201,38 @@ pub struct Terminated {
 #[serde(default)]
 pub struct Waiting {
     pub reason: String,
+}
+
+impl Object for Pod {
+    fn metadata(&self) -> &Meta {
+        &self.metadata
+    }
+
+    fn project(update: &Update<'_, Self>) -> Option<Self> {
+        let mut metadata = match update.unchanged(SectionName::Metadata) {
+            Some(previous) => previous.metadata.clone(),
+            None => {
+                let own: Meta = update.decode(SectionName::Metadata)?;
+                let (labels, annotations, owner_references) =
+                    update.share(SectionName::Metadata, (own.labels, own.annotations, own.owner_references))?;
+                Meta { labels, annotations, owner_references, ..own }
+            }
+        };
+        metadata.resource_version = update.object.resource_version().to_string();
+        let spec = match update.unchanged(SectionName::Spec) {
+            Some(previous) => previous.spec.clone(),
+            None => {
+                let template =
+                    update.object.section(SectionName::Spec)?.view(|json| serde_json::from_slice::<PodSpec>(json).ok());
+                PodSpec { node_name: update.node_name()?, ..(*template).clone()? }
+            }
+        };
+        let status = match update.unchanged(SectionName::Status) {
+            Some(previous) => previous.status.clone(),
+            None => update.decode(SectionName::Status)?,
+        };
+        Some(Self { metadata, spec, status })
+    }
 }
 
 impl Pod {
@@ -301,5 +337,58 @@ impl Pod {
     pub fn restarts(&self) -> i64 {
         let statuses = self.status.init_container_statuses.iter().chain(&self.status.container_statuses);
         statuses.map(|status| status.restart_count).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_api::object::{Encoded, Templates};
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+
+    /// Each bit of `bits` varies one field.
+    fn pod(bits: u16, templates: &mut Templates) -> Encoded {
+        let pick = |bit: u16, options: [&'static str; 2]| options[usize::from((bits >> bit) & 1)];
+        let pod = json!({
+            "kind": "Pod", "apiVersion": "v1",
+            "metadata": {
+                "name": pick(0, ["a", "b"]), "uid": pick(0, ["1", "2"]), "namespace": "n", "labels": {"app": pick(1, ["x", "y"])},
+                "ownerReferences": [{"uid": "set", "controller": true}], "creationTimestamp": "2026-01-01T00:00:00Z",
+            },
+            "spec": {
+                "nodeName": pick(2, ["one", "two"]), "volumes": [{"name": "v", (pick(3, ["emptyDir", "ephemeral"])): {}}],
+                "containers": [{"name": "c", "resources": {"requests": {"cpu": pick(4, ["1", "2"])}}}],
+            },
+            "status": {
+                "startTime": pick(5, ["2026-01-01T00:00:01Z", "2026-01-01T00:00:02Z"]),
+                "conditions": [{"type": "PodResizePending", "reason": pick(6, ["Deferred", "Infeasible"])}],
+                "containerStatuses": [{"name": "c", "allocatedResources": {"cpu": pick(7, ["1", "3"])}}],
+            },
+        });
+        Encoded::from_value(&pod, bits.into()).unwrap().split(templates, None).unwrap()
+    }
+
+    proptest! {
+        #[test]
+        fn projection_from_sections_equals_deserialization(versions in prop::collection::vec(0..256_u16, 1..24)) {
+            let (mut templates, mut history) = (Templates::default(), Vec::<(Encoded, Pod)>::new());
+            for bits in versions {
+                let object = pod(bits, &mut templates);
+                let previous = history.last().map(|last| (&last.0, &last.1));
+                let projected = Pod::project(&Update { object: &object, previous }).unwrap();
+                prop_assert_eq!(&projected, &serde_json::from_slice::<Pod>(&object.bytes()).unwrap());
+                history.push((object, projected));
+            }
+        }
+    }
+
+    #[test]
+    fn replicas_on_different_nodes_share_labels_and_specs() {
+        let mut templates = Templates::default();
+        let objects = [0, 0b101].map(|bits| pod(bits, &mut templates));
+        let [a, b] = objects.each_ref().map(|object| Pod::project(&Update { object, previous: None }).unwrap());
+        assert!(std::ptr::eq(&*a.metadata.labels, &*b.metadata.labels) && std::ptr::eq(&*a.spec.containers, &*b.spec.containers));
     }
 }

@@ -66,7 +66,7 @@ struct UserSpec {
 impl From<User> for Pod {
     fn from(user: User) -> Self {
         let mut pod = Self { metadata: user.metadata, ..Self::default() };
-        (pod.spec.node_name, pod.spec.volumes) = (user.spec.node_name, user.spec.volumes);
+        (pod.spec.node_name, pod.spec.volumes) = (user.spec.node_name, user.spec.volumes.into());
         pod
     }
 }

@@ -9,6 +9,7 @@ use std::{
 use kontiki_api::resources::ResourceKey;
 use kontiki_client::{
     Client,
+    projection::Project,
     reflector::{Change, ObjectKey, Reflector, ReflectorOptions},
 };
 use parking_lot::Mutex;
@@ -25,13 +26,25 @@ pub struct Inbox<T> {
 impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
     /// Starts a reflector that signals `notify` on every change.
     pub fn open(client: &Client, key: ResourceKey, notify: &Arc<Notify>, cancel: &CancellationToken) -> Self {
+        Self::projecting(client, key, |_| None, notify, cancel)
+    }
+
+    /// Like [`Self::open`]. `project` decodes the objects of a server in this process.
+    pub fn projecting(
+        client: &Client,
+        key: ResourceKey,
+        project: Project<T>,
+        notify: &Arc<Notify>,
+        cancel: &CancellationToken,
+    ) -> Self {
         let changes: Arc<Mutex<HashMap<ObjectKey, Option<Arc<T>>>>> = Arc::default();
         let (inbox, notify) = (Arc::clone(&changes), Arc::clone(notify));
         let on_change = move |change: &Change<T>| {
             inbox.lock().insert(change.key.clone(), change.new.clone());
             notify.notify_one();
         };
-        let reflector = Reflector::start(client.clone(), key, ReflectorOptions::default(), on_change, cancel.clone());
+        let (reflector, prepared) = Reflector::<T>::prepare(client.clone(), key, ReflectorOptions::default(), |_| Vec::new());
+        prepared.projecting(project).start(on_change, cancel.clone());
         Self { pending: changes, reflector }
     }
 

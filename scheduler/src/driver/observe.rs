@@ -62,7 +62,7 @@ impl Observed {
             key("apps", "statefulsets", "StatefulSet", true),
         ];
         Self {
-            pods: Inbox::open(client, PODS, notify, cancel),
+            pods: Inbox::projecting(client, PODS, Pod::project, notify, cancel),
             nodes: Inbox::open(client, NODES, notify, cancel),
             namespaces: Inbox::open(client, key("", "namespaces", "Namespace", false), notify, cancel),
             claims: Inbox::open(client, key("", "persistentvolumeclaims", "PersistentVolumeClaim", true), notify, cancel),
@@ -106,7 +106,7 @@ impl Observed {
     pub fn apply(&mut self, cluster: &mut Cluster, queue: &mut Queue, schedulers: &[String], now: Instant) -> bool {
         let mut events = Vec::new();
         for (key, namespace) in self.namespaces.take() {
-            cluster.set_namespace(&key.name, namespace.map(|namespace| namespace.metadata.labels.clone()));
+            cluster.set_namespace(&key.name, namespace.map(|namespace| (*namespace.metadata.labels).clone()));
             events.push(Event::Namespace);
         }
         for (kind, inbox) in &self.workloads {

@@ -13,6 +13,7 @@ pub mod workload;
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use kontiki_client::projection::Shared;
 use serde::Deserialize;
 
 pub use self::{node::Node, pod::Pod};
@@ -36,15 +37,15 @@ pub struct Meta {
     pub resource_version: u64,
     /// Incremented when the spec changes.
     pub generation: i64,
-    pub labels: Labels,
+    pub labels: Shared<Labels>,
     /// Only the annotations that the scheduler uses; others are dropped.
     #[serde(deserialize_with = "known_annotations")]
-    pub annotations: Labels,
+    pub annotations: Shared<Labels>,
     pub creation_timestamp: Option<Timestamp>,
     pub deletion_timestamp: Option<Timestamp>,
     /// Only the controller reference is used.
-    #[serde(deserialize_with = "list")]
-    pub owner_references: Vec<Owner>,
+    #[serde(deserialize_with = "owners")]
+    pub owner_references: Shared<Vec<Owner>>,
 }
 
 /// Annotation on a ResourceClaim that the scheduler created for a pod's extended resources.
@@ -52,11 +53,15 @@ pub const EXTENDED_RESOURCE_CLAIM: &str = "resource.kubernetes.io/extended-resou
 
 /// Keeps only volume, claim and cluster autoscaler annotations, so that large ones such as the last applied configuration use no
 /// memory.
-fn known_annotations<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
+fn known_annotations<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Shared<Labels>, D::Error> {
     let mut all = Option::<Labels>::deserialize(deserializer)?.unwrap_or_default();
     let prefixes = ["pv.kubernetes.io/", "volume.", "cluster-autoscaler.kubernetes.io/"];
     all.retain(|key, _| prefixes.iter().any(|prefix| key.starts_with(prefix)) || key == EXTENDED_RESOURCE_CLAIM);
-    Ok(all)
+    Ok(all.into())
+}
+
+fn owners<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Shared<Vec<Owner>>, D::Error> {
+    list::<D, Owner>(deserializer).map(Shared::from)
 }
 
 /// Parses a number from a string; 0 if the string is not a number.

@@ -1,8 +1,11 @@
 //! The fields of a Pod that the scheduler uses.
 
+mod projection;
+
 use std::{
     collections::{BTreeSet, HashSet},
-    hash::{BuildHasher, RandomState},
+    hash::{BuildHasher, Hash, RandomState},
+    ops::{Deref, DerefMut},
     sync::LazyLock,
 };
 
@@ -15,6 +18,7 @@ use kontiki_api::{
     node_selector::{NodeSelectorTerm, RequiredNodeAffinity},
     taint::{NO_EXECUTE, NO_SCHEDULE, Taint, Toleration, untolerated},
 };
+use kontiki_client::projection::Shared;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -83,6 +87,26 @@ pub struct Disk {
 pub struct PodSpec {
     /// Empty until the pod is bound.
     pub node_name: String,
+    common: Shared<CommonSpec>,
+}
+
+impl Deref for PodSpec {
+    type Target = CommonSpec;
+
+    fn deref(&self) -> &CommonSpec {
+        &self.common
+    }
+}
+
+impl DerefMut for PodSpec {
+    fn deref_mut(&mut self) -> &mut CommonSpec {
+        &mut self.common
+    }
+}
+
+/// The part of the spec that replicas share.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct CommonSpec {
     pub scheduler_name: String,
     /// The PodGroup that `schedulingGroup` names.
     pub group: Option<String>,
@@ -125,7 +149,8 @@ pub struct PodSpec {
 #[serde(default, rename_all = "camelCase")]
 pub struct PodStatus {
     pub phase: String,
-    #[serde(deserialize_with = "super::list")]
+    /// Without those that report the pod's startup and readiness.
+    #[serde(deserialize_with = "conditions")]
     pub conditions: Vec<Condition>,
     /// The node nominated by preemption.
     pub nominated_node_name: String,
@@ -143,7 +168,7 @@ pub struct PodStatus {
 }
 
 /// A ResourceClaim generated from a template. `resource_claim_name` is `None` if no claim was needed.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Hash, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct ResourceClaimStatus {
     name: String,
@@ -161,17 +186,47 @@ pub struct Condition {
     pub last_transition_time: Option<String>,
 }
 
+fn conditions<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<Condition>, D::Error> {
+    let unused = ["PodReadyToStartContainers", "Initialized", "ContainersReady", "Ready"];
+    let mut all = Option::<Vec<Condition>>::deserialize(deserializer)?.unwrap_or_default();
+    all.retain(|condition| !unused.contains(&condition.r#type.as_str()));
+    all.shrink_to_fit();
+    Ok(all)
+}
+
+/// The parts of the status that determine the pod's requests and claims.
+#[derive(Hash)]
+struct Allocations {
+    pod: Option<Texts>,
+    containers: Vec<ContainerStatus>,
+    claims: Vec<ResourceClaimStatus>,
+    is_infeasible: bool,
+}
+
+impl PodStatus {
+    fn take_allocations(&mut self) -> Allocations {
+        let mut containers = std::mem::take(&mut self.container_statuses);
+        containers.extend(std::mem::take(&mut self.init_container_statuses));
+        let pending = self.conditions.iter().find(|condition| condition.r#type == "PodResizePending");
+        let is_infeasible = pending.is_some_and(|pending| pending.reason == "Infeasible");
+        let claims = std::mem::take(&mut self.resource_claim_statuses);
+        Allocations { pod: self.allocated_resources.take(), containers, claims, is_infeasible }
+    }
+}
+
 impl From<Raw> for Pod {
-    fn from(raw: Raw) -> Self {
-        let Raw { metadata, mut spec, mut status } = raw;
-        let device_claims = device_claims(&spec, &std::mem::take(&mut status.resource_claim_statuses));
+    fn from(mut raw: Raw) -> Self {
+        let allocations = raw.status.take_allocations();
+        Self::new(raw, allocations)
+    }
+}
+
+impl Pod {
+    fn new(Raw { metadata, mut spec, status }: Raw, allocations: Allocations) -> Self {
+        let device_claims = device_claims(&spec, &allocations.claims);
         let extended = extended::requests(&spec);
         let shape = shape(&metadata, &spec, &device_claims, &extended);
-        let mut containers = std::mem::take(&mut status.container_statuses);
-        containers.append(&mut status.init_container_statuses);
-        let pending = status.conditions.iter().find(|condition| condition.r#type == "PodResizePending");
-        let is_infeasible = pending.is_some_and(|pending| pending.reason == "Infeasible");
-        resized::settle(&mut spec, status.allocated_resources.take(), &containers, is_infeasible);
+        resized::settle(&mut spec, allocations.pod, &allocations.containers, allocations.is_infeasible);
         Self { spec: parse(&spec, &metadata), metadata, status, device_claims, extended, shape }
     }
 }
@@ -208,8 +263,11 @@ fn shape(metadata: &Meta, spec: &Value, device_claims: &[Option<String>], extend
     // The claim for extended resources maps requests to container names.
     let users: Vec<&String> = extended.iter().map(|request| &request.container).collect();
     let all = (&metadata.namespace, &metadata.labels, controller, name, fields, containers, volumes, device_claims, user, users);
-    let text = serde_json::to_vec(&all).unwrap_or_default();
-    (u128::from(KEYS.0.hash_one(&text)) << 64) | u128::from(KEYS.1.hash_one(&text))
+    digest(&serde_json::to_vec(&all).unwrap_or_default())
+}
+
+fn digest(value: &impl Hash) -> u128 {
+    (u128::from(KEYS.0.hash_one(value)) << 64) | u128::from(KEYS.1.hash_one(value))
 }
 
 fn relevant_parts(container: &Value) -> (&Value, [&Value; 4]) {
@@ -240,8 +298,7 @@ fn parse(spec: &Value, metadata: &Meta) -> PodSpec {
     let images = list("containers").chain(list("initContainers")).filter_map(|container| container["image"].as_str());
     let volumes = || list("volumes");
     let scored = Requests::from(&pod_requests_or(spec, &SCORE_DEFAULTS));
-    PodSpec {
-        node_name: text("nodeName"),
+    let common = CommonSpec {
         scheduler_name: text("schedulerName"),
         group: spec["schedulingGroup"]["podGroupName"].as_str().map(str::to_owned),
         priority: spec["priority"].as_i64().unwrap_or(0),
@@ -263,7 +320,8 @@ fn parse(spec: &Value, metadata: &Meta) -> PodSpec {
         disks: volumes().filter_map(disk).collect(),
         local_volumes: volumes().filter_map(local_volume).collect(),
         features: features::needed(spec),
-    }
+    };
+    PodSpec { node_name: text("nodeName"), common: common.into() }
 }
 
 fn host_port(port: &Value) -> Option<HostPort> {

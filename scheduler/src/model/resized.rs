@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 pub type Texts = BTreeMap<String, String>;
 
 /// A container's resources as reported by the node.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Hash, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ContainerStatus {
     name: String,
@@ -22,7 +22,7 @@ pub struct ContainerStatus {
     resources: Option<Actual>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Hash, Deserialize)]
 #[serde(default)]
 struct Actual {
     requests: Option<Texts>,
