@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_chaos_tests::{
     cluster::text,
     host::{Host, TINY},
@@ -60,6 +61,11 @@ pub fn revocation(host: &Host) -> Result<()> {
 
     let own = host.directory().join("kubeconfig");
     let of_server = host.state().join("nodes/server-1/etc/admin.kubeconfig");
+    for kubeconfig in [&own, &of_server, &host.directory().join("dave")] {
+        let view = ["config", "view", "--raw", "-o", "jsonpath={.users[0].user.client-key-data}"];
+        let key = BASE64_STANDARD.decode(Kubectl::new(&program()?, kubeconfig).run(&view)?.trim())?;
+        ensure!(key.starts_with(b"-----BEGIN EC PRIVATE KEY-----"), "fabric8 cannot load the key in {}", kubeconfig.display());
+    }
     let (copy, copy_of_server) = (host.write("copy", fs::read(&own)?)?, host.write("copy-of-server", fs::read(&of_server)?)?);
     run("kubeconfig revoke kubernetes-admin")?;
     is_refused(&copy, &endpoints)?;

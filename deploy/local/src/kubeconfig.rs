@@ -53,7 +53,7 @@ pub fn check(path: &Path) -> Result<()> {
 /// Adds or replaces a cluster's entries and makes its context the current one.
 pub fn merge_into(path: &Path, access: &Access<'_>) -> Result<()> {
     let cluster = Cluster::new(access.server, access.authority);
-    let user = User::with_certificate(&access.user.certificate, &access.user.key);
+    let user = User::with_certificate(&access.user.certificate, &access.user.kubeconfig_key());
     change(path, LOCK_DEADLINE, |config| {
         let inserted = config.insert(access.context, cluster, user);
         inserted.map_err(|error| anyhow!("{error}; move it away or set KUBECONFIG to another file"))
@@ -67,7 +67,7 @@ pub fn remove_from(path: &Path, context: &str) -> Result<()> {
 
 /// Replaces the CA and the client certificate in a cluster's entries, if the file has them. Keeps the current context.
 pub(crate) fn refresh(path: &Path, context: &str, ca: &str, user: &Pair) -> Result<()> {
-    change_existing(path, |config| config.replace_certificates(context, ca, &user.certificate, &user.key))
+    change_existing(path, |config| config.replace_certificates(context, ca, &user.certificate, &user.kubeconfig_key()))
 }
 
 /// Like [`change`], but neither locks nor creates anything if `edit` has no effect.

@@ -5,6 +5,8 @@
 //! expects, a leaf certificate has the user in its common name and the groups in its organization:
 //! <https://kubernetes.io/docs/setup/best-practices/certificates/>.
 
+mod sec1;
+
 use std::{net::IpAddr, path::Path, time::SystemTime};
 
 use anyhow::{Context, Result};
@@ -26,6 +28,12 @@ pub struct Pair {
 }
 
 impl Pair {
+    /// The key for a kubeconfig. An EC key is converted to SEC 1, because the fabric8 Java client reads any PKCS #8 key as RSA.
+    #[must_use]
+    pub fn kubeconfig_key(&self) -> String {
+        sec1::from_pkcs8(&self.key).unwrap_or_else(|| self.key.clone())
+    }
+
     /// Writes `NAME.crt` and `NAME.key`.
     pub fn write(&self, directory: &Path, name: &str) -> Result<()> {
         write_atomically(&directory.join(format!("{name}.crt")), self.certificate.as_bytes(), PUBLIC)?;

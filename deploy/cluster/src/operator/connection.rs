@@ -85,7 +85,7 @@ pub(crate) fn kubeconfig_text(user: &str, url: &str, servers: &[String], ca: &st
         "apiVersion": "v1",
         "kind": "Config",
         "clusters": [{ "name": NAME, "cluster": cluster }],
-        "users": [{ "name": user, "user": User::with_certificate(&identity.certificate, &identity.key) }],
+        "users": [{ "name": user, "user": User::with_certificate(&identity.certificate, &identity.kubeconfig_key()) }],
         "contexts": [{ "name": NAME, "context": { "cluster": NAME, "user": user } }],
         "current-context": NAME,
     }))?)
