@@ -1,6 +1,8 @@
 //! Tests of CNI plugins in the embedded runtime, and of the flags that disable the built-in Service proxy, NetworkPolicy
 //! enforcement and DNS.
 
+mod chained;
+
 use std::{
     fs,
     os::unix::fs::PermissionsExt,
@@ -18,8 +20,10 @@ use kontiki_chaos_tests::{
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-pub const TESTS: &[(&str, crate::Test)] =
-    &[("plugins_connect_two_nodes_and_leak_nothing", plugins_connect_two_nodes_and_leak_nothing)];
+pub const TESTS: &[(&str, crate::Test)] = &[
+    ("plugins_connect_two_nodes_and_leak_nothing", plugins_connect_two_nodes_and_leak_nothing),
+    ("plugins_chain_onto_the_built_in_network", chained::run),
+];
 
 const KIND: &str = "
 kind: Cluster
@@ -84,9 +88,7 @@ fn nodes_are_ready_once_a_network_is_installed(cluster: &Cluster) -> Result<()> 
     cluster.wait_for_node(BRIDGED, "failed to find plugin")?;
     cluster.wait_for_node(ROUTED, "10-test.conf: invalid JSON")?;
 
-    // `make end-to-end` has already downloaded the tools; this thread has no network access.
-    let tools = text(&Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/container-tools.sh")).output()?)?;
-    let plugins = Path::new(tools.trim()).join("usr/lib/cni");
+    let plugins = plugins()?;
     for node in [BRIDGED, ROUTED] {
         for name in ["host-local", "portmap", "bandwidth", "ptp", "bridge"] {
             install(&cluster.path(node, "opt/cni/bin")?.join(name), &fs::read(plugins.join(name))?)?;
@@ -100,6 +102,13 @@ fn nodes_are_ready_once_a_network_is_installed(cluster: &Cluster) -> Result<()> 
     let calls = fs::read_to_string(cluster.path(BRIDGED, "tmp/calls")?)?;
     ensure!(calls.contains("ADD IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME=web;"), "{calls}");
     Ok(())
+}
+
+/// The directory of Debian's plugins.
+fn plugins() -> Result<PathBuf> {
+    // `make end-to-end` has already downloaded the tools; this thread has no network access.
+    let tools = text(&Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/container-tools.sh")).output()?)?;
+    Ok(Path::new(tools.trim()).join("usr/lib/cni"))
 }
 
 fn install(path: &Path, program: &[u8]) -> Result<()> {

@@ -8,8 +8,6 @@ use kontiki_node::agent;
 
 use crate::path_flags::PublicPath;
 
-const DEFAULT_BIN_DIR: &str = "/opt/cni/bin";
-
 #[derive(clap::Args)]
 #[group(skip)]
 pub struct NetworkFlags {
@@ -22,6 +20,9 @@ pub struct NetworkFlags {
     /// Time after which a CNI plugin is killed [default: 1m]
     #[arg(long, value_name = "DURATION", value_parser = crate::api_flags::general::duration, env = "KONTIKI_CNI_TIMEOUT")]
     cni_timeout: Option<Duration>,
+    /// Do not publish the built-in pod network in /etc/cni/net.d, and call no plugins that are appended to it
+    #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_CNI_CHAINING")]
+    disable_cni_chaining: bool,
     /// Leave Services to kube-proxy or to the CNI network
     #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_SERVICE_PROXY")]
     disable_service_proxy: bool,
@@ -46,20 +47,20 @@ impl NetworkFlags {
         }
     }
 
-    /// `None` for the built-in pod network. The directories need not exist yet.
+    /// `None` if the node calls no plugins. The directories need not exist yet.
     pub fn cni(&self) -> Result<Option<cni::Options>> {
-        let Some(conf_dir) = &self.cni_conf_dir else {
-            ensure!(self.cni_bin_dir.is_empty(), "--cni-bin-dir requires --cni-conf-dir");
-            ensure!(self.cni_timeout.is_none(), "--cni-timeout requires --cni-conf-dir");
+        if self.disable_cni_chaining && self.cni_conf_dir.is_none() {
+            let is_unset = self.cni_bin_dir.is_empty() && self.cni_timeout.is_none();
+            ensure!(is_unset, "with --disable-cni-chaining, --cni-bin-dir and --cni-timeout require --cni-conf-dir");
             return Ok(None);
-        };
+        }
         let directory = |flag: &str, path: &PathBuf| {
             ensure!(path.is_dir() || !path.exists(), "{flag} {}: not a directory", path.display());
             std::path::absolute(path).context(flag.to_owned())
         };
         let mut bin_dirs = self.cni_bin_dir.iter().map(|path| directory("--cni-bin-dir", &path.0)).collect::<Result<Vec<_>>>()?;
         if bin_dirs.is_empty() {
-            bin_dirs.push(DEFAULT_BIN_DIR.into());
+            bin_dirs = cni::Options::default().bin_dirs;
         }
         ensure!(
             std::env::join_paths(&bin_dirs).is_ok(),
@@ -67,7 +68,16 @@ impl NetworkFlags {
         );
         let timeout = self.cni_timeout.unwrap_or(cni::DEFAULT_TIMEOUT);
         ensure!(!timeout.is_zero(), "--cni-timeout must be more than 0s");
+        let Some(conf_dir) = &self.cni_conf_dir else {
+            return Ok(Some(cni::Options { bin_dirs, timeout, ..cni::Options::default() }));
+        };
         let filters_bridges = !self.disable_service_proxy || !self.disable_network_policy;
-        Ok(Some(cni::Options { conf_dir: directory("--cni-conf-dir", conf_dir)?, bin_dirs, timeout, filters_bridges }))
+        Ok(Some(cni::Options {
+            is_chained: false,
+            conf_dir: directory("--cni-conf-dir", conf_dir)?,
+            bin_dirs,
+            timeout,
+            filters_bridges,
+        }))
     }
 }

@@ -39,7 +39,7 @@ pub struct Connection {
 }
 
 /// The gateway for an address of a pod.
-fn gateway(address: IpAddr) -> IpAddr {
+pub(super) fn gateway(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { GATEWAYS.0.into() } else { GATEWAYS.1.into() }
 }
 

@@ -66,6 +66,14 @@ async fn remove(layout: &Layout, purge: bool, progress: Progress) -> Result<Unin
     if layout.is_node && layout.agent_dir().join("kubelet").exists() {
         remove_if_empty(Path::new(root_dir::DEFAULT_PATH));
     }
+    let networks = Path::new(cni::CONF_DIR);
+    // A directory that is already empty belongs to another program.
+    if layout.is_node && !list(networks)?.is_empty() {
+        if let Some(kept) = cni::withdraw(networks)? {
+            progress(&format!("Keeping the modified CNI configuration as {}", kept.display()));
+        }
+        networks.ancestors().take(2).for_each(remove_if_empty);
+    }
     remove_unit(layout.role).await?;
     if layout.role == Role::Server {
         remove_kubeconfig(layout)?;

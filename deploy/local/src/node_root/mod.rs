@@ -60,7 +60,10 @@ pub(super) fn clean_host(paths: &Paths) {
 fn mount_volatile() -> Result<()> {
     mount_new("proc", Path::new("/proc"), MsFlags::MS_NOEXEC, "")?;
     mount_new("tmpfs", Path::new("/run"), MsFlags::empty(), "mode=755")?;
-    ["/run/netns", "/run/lock"].iter().try_for_each(|directory| create_directory(Path::new(directory)))
+    // Shared as under systemd, so that a CNI DaemonSet sees the namespaces of pods that start after it.
+    mount_new("tmpfs", Path::new("/run/netns"), MsFlags::empty(), "mode=755")?;
+    set_propagation(Path::new("/run/netns"), MsFlags::MS_SHARED)?;
+    create_directory(Path::new("/run/lock"))
 }
 
 fn mount_new(kind: &str, at: &Path, flags: MsFlags, options: &str) -> Result<()> {

@@ -10,8 +10,8 @@ use crate::{
     forwarder::load_balancer::Range,
     paths::Paths,
     spec::{
-        API_PORT, CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, Runtime, STORE_CLIENT_PORT,
-        STORE_PEER_PORT,
+        API_PORT, CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, NodeRoot, Runtime,
+        STORE_CLIENT_PORT, STORE_PEER_PORT,
     },
 };
 
@@ -126,6 +126,8 @@ fn network(spec: &ClusterSpec) -> Value {
         _ => json!({}),
     };
     for (flag, is_set) in [
+        // Such a node's /etc is the host's.
+        ("disable-cni-chaining", matches!(spec.node_root, NodeRoot::Host)),
         ("disable-network-policy", settings.disable_default_cni),
         ("disable-service-proxy", settings.disable_service_proxy),
         ("disable-cluster-dns", settings.disable_cluster_dns),

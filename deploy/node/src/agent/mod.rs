@@ -108,7 +108,8 @@ pub async fn run_with(
     let capacity = capacity(&hierarchies, &options.data_dir, configuration.pods_max);
     let recorder = Recorder::start(client.clone(), "kubelet", &options.node_name, cancel.clone());
     let runtime = runtime::start(&options, &configuration, hierarchies, &pod_network, recorder).await?;
-    let has_external_network = configuration.runtime_endpoint.is_some() || options.cni.is_some();
+    let has_external_network =
+        configuration.runtime_endpoint.is_some() || options.cni.as_ref().is_some_and(|cni| !cni.is_chained);
     let programs_routes = options.pod_routes.is_enabled(has_external_network);
     let routes_pods = programs_routes || !has_external_network;
     let resolv_conf = options.resolv_conf.or_else(|| configuration.resolv_conf.clone());

@@ -63,7 +63,7 @@ pub struct Options {
     pub cluster_dns: Ipv4Addr,
     /// The cluster's pod CIDRs, comma-separated.
     pub cluster_cidr: String,
-    /// CNI plugins that replace the built-in pod network.
+    /// CNI plugins that replace the built-in pod network or are chained to it.
     pub cni: Option<cni::Options>,
     /// Built-in components that the pod network or an add-on replaces.
     pub disabled: Disabled,

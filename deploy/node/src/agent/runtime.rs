@@ -11,7 +11,7 @@ use kontiki_client::events::Recorder;
 use kontiki_kubelet::{
     cgroups::{CgroupDriver, Hierarchies},
     configuration::Configuration,
-    network::{host_ports, load_balancers::LoopbackRange, routes},
+    network::{cni, host_ports, load_balancers::LoopbackRange, routes},
     runtime::{CgroupManager, ImageService, RuntimeService, cri},
 };
 
@@ -40,10 +40,12 @@ pub fn endpoint_file(run_dir: &Path) -> PathBuf {
 /// Rejects settings that the chosen runtime would ignore.
 pub(super) fn check(options: &Options, configuration: &Configuration) -> Result<()> {
     let Some(endpoint) = &configuration.runtime_endpoint else { return Ok(()) };
+    let cni = options.cni.clone().unwrap_or_default();
     let embedded_only = [
         ("--registries-file", options.registries_file.is_some(), "configure registries in the runtime"),
         ("--enable-process-runtime", options.enable_process_runtime, "run plain processes on other nodes"),
-        ("--cni-conf-dir", options.cni.is_some(), "configure CNI in the runtime"),
+        ("--cni-conf-dir", !cni.is_chained, "configure CNI in the runtime"),
+        ("--cni-bin-dir or --cni-timeout", cni != cni::Options::default(), "configure CNI in the runtime"),
         ("--image-proxy", options.image_proxy.is_some(), "set HTTPS_PROXY for the runtime"),
     ];
     match embedded_only.iter().find(|(_, is_set, _)| *is_set) {
@@ -63,6 +65,11 @@ pub(super) async fn start(
 ) -> Result<Runtime> {
     if let Some(missing) = hierarchies.missing_controllers().first() {
         bail!("pod limits cannot be enforced without the {} cgroup controller: {}", missing.name, missing.remedy);
+    }
+    if options.cni.as_ref().is_some_and(|cni| !cni.is_chained || configuration.runtime_endpoint.is_some())
+        && let Some(kept) = cni::withdraw(Path::new(cni::CONF_DIR))?
+    {
+        tracing::warn!(kept = %kept.display(), "the node does not use the built-in pod network, nor the plugins appended to it");
     }
     let (file, sandboxes) = (endpoint_file(&options.run_dir), options.run_dir.join("sandboxes"));
     let Some(endpoint) = configuration.runtime_endpoint.clone() else {

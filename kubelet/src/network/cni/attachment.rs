@@ -50,9 +50,9 @@ impl Attachment {
         Invocation { command, bin_dirs: &self.bin_dirs, environment, timeout }
     }
 
-    /// Runs ADD until a plugin fails, and returns the last plugin's result.
-    pub async fn add(&self, timeout: Duration) -> Result<Value> {
-        let (invocation, mut result) = (self.invocation("ADD", timeout), None);
+    /// Runs ADD until a plugin fails, and returns the last plugin's result. The first plugin receives `previous`.
+    pub async fn add(&self, previous: Option<Value>, timeout: Duration) -> Result<Value> {
+        let (invocation, mut result) = (self.invocation("ADD", timeout), previous);
         for plugin in &self.network.plugins {
             let input = self.network.input(plugin, &self.runtime_config, result.as_ref());
             let output = invocation.run(plugin.kind(), &input).await?;

@@ -16,7 +16,7 @@ const SUPPORTED: [Version; 5] = [Version(0, 3, 0), Version(0, 3, 1), Version::CH
 
 /// A version of the CNI specification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Version(u8, u8, u8);
+pub struct Version(pub u8, pub u8, pub u8);
 
 impl Version {
     /// The first version with CHECK, and with a `prevResult` for DEL.
@@ -65,7 +65,7 @@ pub struct Network {
     /// The highest version that both the file and this runtime support.
     pub version: Version,
     pub disable_check: bool,
-    /// The plugins in ADD order; never empty.
+    /// The plugins in ADD order. Empty only if none is appended to the built-in network.
     pub plugins: Vec<Plugin>,
 }
 
@@ -89,7 +89,8 @@ impl Network {
         Self::read(directory, &path).with_context(|| path.display().to_string()).map(Some)
     }
 
-    fn read(directory: &Path, path: &Path) -> Result<Self> {
+    /// Reads one configuration file, which has at least one plugin.
+    pub fn read(directory: &Path, path: &Path) -> Result<Self> {
         let document = read_json(path)?;
         ensure!(document.is_object(), "expected a JSON object");
         let header = Header::deserialize(&document)?;

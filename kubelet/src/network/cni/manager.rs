@@ -15,10 +15,12 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use kontiki_client::events::{EventType, ObjectReference, Recorder};
 use parking_lot::Mutex;
+use serde_json::Value;
 
 use super::{
     Watcher,
     attachment::Attachment,
+    built_in,
     config::Network,
     netns, plugin, result,
     runtime_config::{self, PORT_MAPPINGS},
@@ -100,13 +102,45 @@ impl Manager {
         load_balancers: Option<LoopbackRange>,
     ) -> Result<Added> {
         let network = watcher.network().map_err(|reason| anyhow!(reason))?;
+        let result = self.attach(watcher, &network, (id, pid), pod, None).await?;
+        if let Some((range, gateway)) = load_balancers.zip(result::gateway(&result)) {
+            let path = netns::path(id);
+            let route =
+                move || namespace::inside(&path, async move |handle| range.route_from_pod(&handle, INTERFACE, gateway).await);
+            if let Err(error) = blocking(route).await {
+                tracing::warn!(error = format!("{error:#}"), "a pod cannot reach LoadBalancer addresses");
+            }
+        }
+        Ok(Added { addresses: result::addresses(&result)?, maps_ports: network.has_capability(PORT_MAPPINGS) })
+    }
+
+    /// Like [`Self::add`], for the plugins appended to the built-in network, which has connected the sandbox with `addresses`.
+    /// Returns whether a plugin forwards the pod's host ports.
+    pub async fn chain(&self, watcher: &Watcher, id: &str, pid: u32, pod: &SandboxConfig, addresses: &[IpAddr]) -> Result<bool> {
+        // With the polled configuration, a pod could bypass a plugin whose installer has just reported that it is ready.
+        let network = watcher.read().await?;
+        if !network.plugins.is_empty() {
+            self.attach(watcher, &network, (id, pid), pod, Some(built_in::result(network.version, id, addresses))).await?;
+        }
+        Ok(network.has_capability(PORT_MAPPINGS))
+    }
+
+    /// Records the attachment, pins the network namespace and returns the result of ADD.
+    async fn attach(
+        &self,
+        watcher: &Watcher,
+        network: &Network,
+        (id, pid): (&str, u32),
+        pod: &SandboxConfig,
+        previous: Option<Value>,
+    ) -> Result<Value> {
         let ranges = watcher.pod_ranges.borrow().clone();
         let mut attachment = Attachment {
             id: id.to_owned(),
             pod: reference(pod),
-            network: Network::clone(&network),
+            network: network.clone(),
             bin_dirs: watcher.options.bin_dirs.clone(),
-            runtime_config: runtime_config::of(&network, pod, &ranges)?,
+            runtime_config: runtime_config::of(network, pod, &ranges)?,
             result: None,
             deleted: BTreeSet::new(),
             failures: 0,
@@ -115,25 +149,16 @@ impl Manager {
         self.delete_earlier_attempts(&attachment).await?;
         let _guard = self.locks.lock(id).await;
         self.store(&attachment, None).await?;
-        let path = netns::path(id);
-        let pinned = path.clone();
+        let pinned = netns::path(id);
         blocking(move || {
             netns::pin(pid, &pinned)?;
             namespace::inside(&pinned, async |handle| namespace::set_up(&handle, "lo").await)
         })
         .await?;
-        let result = attachment.add(self.timeout).await?;
-        let (addresses, gateway) = (result::addresses(&result), result::gateway(&result));
-        attachment.result = Some(result);
+        let result = attachment.add(previous, self.timeout).await?;
+        attachment.result = Some(result.clone());
         self.store(&attachment, None).await?;
-        if let Some((range, gateway)) = load_balancers.zip(gateway) {
-            let route =
-                move || namespace::inside(&path, async move |handle| range.route_from_pod(&handle, INTERFACE, gateway).await);
-            if let Err(error) = blocking(route).await {
-                tracing::warn!(error = format!("{error:#}"), "a pod cannot reach LoadBalancer addresses");
-            }
-        }
-        Ok(Added { addresses: addresses?, maps_ports: network.has_capability(PORT_MAPPINGS) })
+        Ok(result)
     }
 
     /// Runs the pod's pending DELs before its next ADD, so that attachments do not accumulate while a plugin is failing. DELs for

@@ -13,7 +13,7 @@ use serde_json::Map;
 use tokio::sync::watch;
 
 use super::{
-    NOT_INITIALIZED, Options,
+    NOT_INITIALIZED, Options, built_in,
     config::{Network, Version},
     plugin::{self, Invocation},
     runtime_config::IP_RANGES,
@@ -44,6 +44,11 @@ impl Watcher {
     /// Starts polling until the watcher is dropped. Returns only after the first poll, so that a kubelet restart does not make a
     /// working node NotReady.
     pub async fn start(options: Options, pod_ranges: watch::Receiver<Vec<PodRange>>) -> Arc<Self> {
+        if options.is_chained
+            && let Err(error) = built_in::publish(&options.conf_dir)
+        {
+            tracing::warn!(error = format!("{error:#}"), "cannot publish the pod network for chained CNI plugins");
+        }
         let watcher = Arc::new(Self { options, pod_ranges, state: Mutex::new(Err(String::new())) });
         let mut status = None;
         watcher.poll(&mut status).await;
@@ -73,11 +78,16 @@ impl Watcher {
         }
     }
 
-    async fn poll(&self, status: &mut Option<Status>) {
+    /// Reads the configuration from disk.
+    pub(super) async fn read(&self) -> Result<Network> {
         let options = self.options.clone();
-        let loaded = tokio::task::spawn_blocking(move || load(&options)).await.unwrap_or_else(|error| Err(error.into()));
-        let state = match loaded {
+        tokio::task::spawn_blocking(move || load(&options)).await?
+    }
+
+    async fn poll(&self, status: &mut Option<Status>) {
+        let state = match self.read().await {
             Ok(network) => self.check_status(network, status).await,
+            Err(error) if self.options.is_chained => Err(format!("chained CNI plugins: {error:#}")),
             Err(error) => Err(format!("{NOT_INITIALIZED}: {error:#}")),
         };
         if *self.state.lock() == state {
@@ -85,7 +95,7 @@ impl Watcher {
         }
         match &state {
             Ok(network) => {
-                tracing::info!(network = network.name, "using the CNI network");
+                tracing::info!(network = network.name, plugins = network.plugins.len(), "using the CNI network");
                 if self.options.filters_bridges && network.plugins.iter().any(|plugin| BRIDGE_PLUGINS.contains(&plugin.kind())) {
                     filter_bridges();
                 }
@@ -122,8 +132,14 @@ impl Watcher {
 
 /// The network, if it is configured and its plugins are installed.
 fn load(options: &Options) -> Result<Network> {
-    let network = Network::load(&options.conf_dir)?;
-    let network = network.with_context(|| format!("no network configuration in {}", options.conf_dir.display()))?;
+    let directory = &options.conf_dir;
+    let network = if options.is_chained {
+        // Restores a deleted file. Pods do not need it, and `start` has logged why it cannot be written.
+        let _ = built_in::publish(directory);
+        built_in::load(directory)?
+    } else {
+        Network::load(directory)?.with_context(|| format!("no network configuration in {}", directory.display()))?
+    };
     network.plugins.iter().try_for_each(|plugin| plugin::find(&options.bin_dirs, plugin.kind()).map(drop))?;
     Ok(network)
 }

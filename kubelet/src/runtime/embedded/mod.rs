@@ -88,7 +88,7 @@ pub struct Options {
     pub pod_mtu: watch::Receiver<Option<u32>>,
     /// Changes when nftables rules may have been flushed.
     pub flushes: watch::Receiver<()>,
-    /// CNI plugins that connect new pods instead of the built-in pod network.
+    /// CNI plugins that connect new pods instead of, or after, the built-in pod network.
     pub cni: Option<cni::Options>,
     /// Records events for CNI and AppArmor failures that are not returned to a caller.
     pub recorder: Recorder,
@@ -111,7 +111,7 @@ struct Shared {
     state: Arc<State>,
     addresses: Mutex<Addresses>,
     cni: Arc<cni::Manager>,
-    /// Watches the CNI network configuration; `None` with the built-in pod network.
+    /// Watches the CNI network configuration; `None` if CNI is disabled.
     cni_network: Option<Arc<cni::Watcher>>,
     /// The first host ID of each range allocated to a pod's user namespace.
     users: Mutex<BTreeSet<u32>>,

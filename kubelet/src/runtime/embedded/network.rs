@@ -1,4 +1,4 @@
-//! Connects a sandbox to the built-in pod network or, through CNI plugins, to another one.
+//! Connects a sandbox to the built-in pod network and its chained CNI plugins or, through CNI plugins, to another one.
 
 use super::{Embedded, blocking, failed, records::SandboxRecord};
 use crate::{
@@ -28,15 +28,27 @@ impl Embedded {
                 load_balancers: options.load_balancers,
             };
             blocking("set up the pod network", move || pod::connect(connection)).await?;
+            if let Some(watcher) = &self.shared.cni_network {
+                let addresses: Vec<_> = record.addresses().collect();
+                let maps_ports = self.shared.cni.chain(watcher, &record.id, record.shim_pid, config, &addresses).await;
+                if maps_ports.map_err(|error| failed("set up the pod network", error))? {
+                    record.host_ports.clear();
+                }
+            }
         }
         Ok(())
     }
 
     /// Returns the reason that the pod network is not ready, or `None` if it is ready.
     pub(super) fn network_problem(&self) -> Option<String> {
-        match &self.shared.cni_network {
-            Some(watcher) => watcher.problem(),
-            None => self.shared.options.pod_ranges.borrow().is_empty().then(|| "the node has no pod addresses yet".to_owned()),
+        if !self.has_external_network() && self.shared.options.pod_ranges.borrow().is_empty() {
+            return Some("the node has no pod addresses yet".to_owned());
         }
+        self.shared.cni_network.as_ref()?.problem()
+    }
+
+    /// Whether CNI plugins replace the built-in pod network.
+    pub(super) fn has_external_network(&self) -> bool {
+        self.shared.options.cni.as_ref().is_some_and(|cni| !cni.is_chained)
     }
 }

@@ -52,7 +52,7 @@ impl Embedded {
         }
         let id = names::identifier();
         let first_user = if config.own_users { Some(self.take_users()?) } else { None };
-        let uses_cni = !config.host_network && self.shared.cni_network.is_some();
+        let uses_cni = !config.host_network && self.has_external_network();
         let addresses = if config.host_network || uses_cni { Ok(Vec::new()) } else { self.take_addresses(&id) };
         let addresses = addresses.inspect_err(|_| self.free_users(first_user))?;
         let mut record = SandboxRecord {
@@ -262,6 +262,10 @@ impl Embedded {
 
     /// Tears down the network and kills the processes in the containers' cgroups. Keeps the records.
     async fn clear_sandbox(&self, record: &SandboxRecord) -> Result<(), RuntimeError> {
+        if record.has_veth() {
+            // Chained plugins need the pod's interface for DEL, and its address must not be reused before then.
+            self.shared.cni.release(&record.id).await;
+        }
         let (runtime, id, record) = (self.clone(), &record.id, record.clone());
         blocking("stop sandbox", move || {
             if record.has_veth() {
