@@ -74,6 +74,7 @@ full() {
     check "the cluster and its limits survive daemon-reload" survives_daemon_reload
     check "OOM kill" oom_kill_is_reported
     check "kubectl top" top_reports_usage
+    check "cAdvisor's disk metrics" disk_io_is_reported
     check "NetworkPolicy" network_policy_is_enforced
     check "a hostPath write stays off the host" host_path_stays_in_the_node
     tear_down

@@ -29,6 +29,18 @@ pub fn file_system(directory: &Path) -> FileSystem {
     )
 }
 
+/// The major and minor device numbers of the file system that contains a directory. Zero if it cannot be read.
+pub fn device(directory: &Path) -> (u32, u32) {
+    let device = directory.metadata().map_or(0, |found| found.dev());
+    (rustix::fs::major(device), rustix::fs::minor(device))
+}
+
+/// The path of a block device, such as `/dev/sda1`, or `MAJOR:MINOR` for any other device.
+pub fn device_name((major, minor): (u32, u32)) -> String {
+    let link = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).unwrap_or_default();
+    link.file_name().map_or_else(|| format!("{major}:{minor}"), |name| format!("/dev/{}", name.to_string_lossy()))
+}
+
 /// Atomically replaces a file with `value` as JSON. A crash or power loss leaves either the old or the new contents; the new
 /// contents are durable on return.
 pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {

@@ -20,7 +20,7 @@ pub mod images;
 mod kernel;
 mod key_locks;
 pub mod log_rotation;
-mod metrics;
+pub mod metrics;
 pub mod network;
 pub mod node;
 pub mod open_files;

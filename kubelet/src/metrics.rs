@@ -2,7 +2,11 @@
 //!
 //! <https://kubernetes.io/docs/reference/instrumentation/metrics/>
 
-use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::LazyLock,
+    time::{Duration, Instant},
+};
 
 use kontiki_metrics::{BareCounter, histograms, usual};
 use prometheus_client::{
@@ -41,6 +45,12 @@ struct StorageOperation {
     migrated: bool,
     operation_name: &'static str,
     status: &'static str,
+    volume_plugin: String,
+}
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct StorageError {
+    operation_name: &'static str,
     volume_plugin: String,
 }
 
@@ -115,6 +125,11 @@ static PULL_SECONDS: LazyLock<Family<ImageSize, Histogram>> = LazyLock::new(|| h
 static EVICTIONS: LazyLock<Family<Signal, BareCounter>> = LazyLock::new(Family::default);
 static REJECTIONS: LazyLock<Family<Reason, Counter>> = LazyLock::new(Family::default);
 static STORAGE_SECONDS: LazyLock<Family<StorageOperation, Histogram>> = LazyLock::new(|| histograms(storage_seconds));
+static STORAGE_ERRORS: LazyLock<Family<StorageError, Counter>> = LazyLock::new(Family::default);
+static CGROUP_SECONDS: LazyLock<Family<Operation, Histogram>> = LazyLock::new(|| histograms(usual));
+static RELIST_SECONDS: LazyLock<Histogram> = LazyLock::new(usual);
+static RELIST_INTERVAL: LazyLock<Histogram> = LazyLock::new(usual);
+static RENEWAL_ERRORS: LazyLock<BareCounter> = LazyLock::new(BareCounter::default);
 static PROVIDER_SECONDS: LazyLock<Family<Plugin, Histogram>> = LazyLock::new(|| histograms(usual));
 static PROVIDER_ERRORS: LazyLock<Family<Plugin, Counter>> = LazyLock::new(Family::default);
 static PROBES: LazyLock<Family<Probed, Counter>> = LazyLock::new(Family::default);
@@ -130,7 +145,15 @@ static EXPORTERS_CALLS: LazyLock<BTreeMap<String, Family<Version, BareCounter>>>
 /// Registers the metrics served at `/metrics`.
 pub fn register(registry: &mut Registry) {
     registry.register("storage_operation_duration_seconds", "Duration of volume operations", STORAGE_SECONDS.clone());
+    registry.register("storage_operation_errors", "Number of failed volume operations", STORAGE_ERRORS.clone());
     let registry = registry.sub_registry_with_prefix("kubelet");
+    registry.register("cgroup_manager_duration_seconds", "Duration of cgroup operations", CGROUP_SECONDS.clone());
+    registry.register("pleg_relist_duration_seconds", "Duration of listing a CRI runtime's pods", RELIST_SECONDS.clone());
+    registry.register("pleg_relist_interval_seconds", "Interval between those listings", RELIST_INTERVAL.clone());
+    // One certificate has both roles.
+    for name in ["certificate_manager_client_expiration_renew_errors", "server_expiration_renew_errors"] {
+        registry.register(name, "Number of failed certificate renewals", RENEWAL_ERRORS.clone());
+    }
     registry.register("runtime_operations", "Number of runtime operations", OPERATIONS.clone());
     registry.register("runtime_operations_errors", "Number of failed runtime operations", OPERATION_ERRORS.clone());
     registry.register("runtime_operations_duration_seconds", "Duration of runtime operations", OPERATION_SECONDS.clone());
@@ -161,14 +184,37 @@ pub fn register_probes(registry: &mut Registry) {
     registry.register("prober_probe_duration_seconds", "Duration of successful probes", PROBE_SECONDS.clone());
 }
 
+/// Records the time until it is dropped.
+pub struct Timer(Histogram, Instant);
+
+impl Drop for Timer {
+    fn drop(&mut self) {
+        self.0.observe(self.1.elapsed().as_secs_f64());
+    }
+}
+
+/// Times the `create`, `update` or `destroy` of a cgroup.
+pub fn time_cgroup_operation(operation_type: &'static str) -> Timer {
+    Timer(Histogram::clone(&CGROUP_SECONDS.get_or_create(&Operation { operation_type })), Instant::now())
+}
+
+/// Times a listing of a CRI runtime's pods, and the interval until the next one.
+pub fn time_relist() -> (Timer, Timer) {
+    (Timer(RELIST_SECONDS.clone(), Instant::now()), Timer(RELIST_INTERVAL.clone(), Instant::now()))
+}
+
+/// Counts a failed renewal of the node's certificate.
+pub fn renewal_failed() {
+    RENEWAL_ERRORS.inc();
+}
+
 /// Records a runtime operation.
 pub fn runtime_operation(operation_type: &'static str, failed: bool, took: Duration) {
     let labels = Operation { operation_type };
     OPERATIONS.get_or_create(&labels).inc();
     OPERATION_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
-    if failed {
-        OPERATION_ERRORS.get_or_create(&labels).inc();
-    }
+    // The series starts at zero, so that `rate` includes the first error.
+    OPERATION_ERRORS.get_or_create(&labels).inc_by(u64::from(failed));
 }
 
 /// Records an attempt to create a sandbox.
@@ -244,6 +290,8 @@ pub fn pod_resources_request(call: &str, failed: bool) {
 
 /// Records an attempt to mount a volume.
 pub fn mounted(volume_plugin: &str, failed: bool, took: Duration) {
+    let labels = StorageError { operation_name: "volume_mount", volume_plugin: volume_plugin.to_owned() };
+    STORAGE_ERRORS.get_or_create(&labels).inc_by(u64::from(failed));
     let (status, volume_plugin) = (if failed { "fail-unknown" } else { "success" }, volume_plugin.to_owned());
     let labels = StorageOperation { migrated: false, operation_name: "volume_mount", status, volume_plugin };
     STORAGE_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());

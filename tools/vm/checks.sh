@@ -136,6 +136,27 @@ top_reports_usage() {
   eventually prints 'nginx-[a-z0-9-]+ +[0-9]+m +[1-9][0-9]*Mi' kubectl top pods
 }
 
+# cadvisor_reports NODE SERIES MINIMUM: a series that matches the regex has at least that value.
+cadvisor_reports() {
+  kubectl get --raw "/api/v1/nodes/$1/proxy/metrics/cadvisor" | grep -E "^$2" |
+    awk -v minimum="$3" '{ print } $NF >= minimum { found = 1 } END { exit !found }'
+}
+
+disk_io_is_reported() {
+  local node cgroup bytes=$((4 << 20)) disk='device="/dev/vda"'
+  local container="container=\"client\",$disk"
+  node=$(kubectl get pod client -o 'jsonpath={.spec.nodeName}')
+  in_client busybox dd if=/dev/zero of=/tmp/written bs=1M count=4 conv=fsync
+  guest 'echo 1 >/proc/sys/vm/drop_caches'
+  in_client sh -c 'cat /tmp/written >/dev/null'
+  for cgroup in "$container" "container=\"\",$disk.*pod=\"client\"" "container=\"\",$disk,id=\"/\""; do
+    eventually cadvisor_reports "$node" "container_fs_writes_bytes_total.$cgroup" $bytes
+    cadvisor_reports "$node" "container_fs_reads_bytes_total.$cgroup" $bytes
+    cadvisor_reports "$node" "container_fs_writes_total.$cgroup" 1
+  done
+  eventually cadvisor_reports "$node" "container_fs_usage_bytes.$container" $bytes
+}
+
 # Prints the HTTP status of each nginx pod as the client sees it; 000 stands for no connection.
 nginx_statuses() {
   local addresses

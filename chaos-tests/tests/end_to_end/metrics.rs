@@ -1,6 +1,7 @@
 //! The metrics that Kubernetes dashboards and alerts query, under their upstream names.
 
 use anyhow::{Result, ensure};
+use kontiki_chaos_tests::kubectl::Kubectl;
 
 use super::Fixture;
 
@@ -34,8 +35,11 @@ const SERVER: [&str; 24] = [
 ];
 
 /// Metrics of a kubelet that has run pods.
-const KUBELET: [&str; 16] = [
+const KUBELET: [&str; 21] = [
+    "kubelet_certificate_manager_client_expiration_renew_errors",
     "kubelet_certificate_manager_client_ttl_seconds",
+    "kubelet_certificate_manager_server_ttl_seconds",
+    "kubelet_cgroup_manager_duration_seconds",
     "kubelet_node_name",
     "kubelet_pod_start_duration_seconds",
     "kubelet_pod_worker_duration_seconds",
@@ -43,6 +47,7 @@ const KUBELET: [&str; 16] = [
     "kubelet_running_containers",
     "kubelet_running_pods",
     "kubelet_runtime_operations_duration_seconds",
+    "kubelet_runtime_operations_errors_total",
     "kubelet_runtime_operations_total",
     "kubelet_started_containers_total",
     "kubelet_started_pods_total",
@@ -50,6 +55,7 @@ const KUBELET: [&str; 16] = [
     "process_resident_memory_bytes",
     "rest_client_requests_total",
     "storage_operation_duration_seconds",
+    "storage_operation_errors_total",
     "volume_manager_total_volumes",
 ];
 
@@ -58,8 +64,8 @@ const CADVISOR: [&str; 12] = [
     "container_cpu_cfs_periods_total",
     "container_cpu_cfs_throttled_periods_total",
     "container_cpu_usage_seconds_total",
-    "container_fs_reads_bytes_total",
-    "container_fs_writes_bytes_total",
+    "container_fs_limit_bytes",
+    "container_fs_usage_bytes",
     "container_memory_cache",
     "container_memory_rss",
     "container_memory_swap",
@@ -99,6 +105,7 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
         let missing: Vec<_> = names.iter().filter(|name| !types.contains(name)).collect();
         ensure!(missing.is_empty(), "{path} lacks {missing:?}; it has {types:?}");
     }
+    cadvisor_series_have_its_labels(&kubectl)?;
     let page = kubectl.run(&["get", "--raw", "/api/v1/nodes/agent-1/proxy/metrics/probes"])?;
     let probed =
         page.lines().find(|line| line.starts_with("prober_probe_total{container=\"web\"") && line.contains("successful"));
@@ -131,4 +138,26 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
     let own = |name: &str| managers.split(' ').any(|manager| manager == name);
     ensure!(own("kubelet") && own("kube-controller-manager"), "unexpected field managers of the node: {managers}");
     kubectl.run(&["delete", "pod", "measured"]).map(drop)
+}
+
+fn cadvisor_series_have_its_labels(kubectl: &Kubectl) -> Result<()> {
+    let script = "cat /sys/fs/cgroup/io.stat /sys/fs/cgroup/blkio/*throttle.io_service_bytes || true";
+    let counts_io = kubectl.run(&["exec", "measured", "--", "sh", "-c", script])?.contains(':');
+    let page = kubectl.run(&["get", "--raw", "/api/v1/nodes/agent-1/proxy/metrics/cadvisor"])?.replace('"', "");
+    let expected = [
+        "container_cpu_usage_seconds_total{ container=web, cpu=total, image=docker.io/library/nginx:1.21, pod=measured",
+        "container_fs_usage_bytes{ container=web, device= pod=measured",
+        "container_fs_limit_bytes{ id=/, device=",
+        "container_memory_failures_total{ pod=measured scope=hierarchy",
+        "container_memory_working_set_bytes{ id=/kubepods,",
+        "container_spec_cpu_shares{ container=, id=/kubepods/burstable/pod image=, pod=measured",
+        "container_network_receive_bytes_total{ container=, image=pause, interface=eth0, pod=measured",
+        "container_network_receive_bytes_total{ id=/, interface=",
+        "machine_cpu_cores{ boot_id= machine_id= system_uuid=",
+    ];
+    let disk = counts_io.then_some("container_fs_writes_bytes_total{ container=web, device=/dev/ pod=measured");
+    for parts in expected.into_iter().chain(disk) {
+        ensure!(page.lines().any(|line| parts.split(' ').all(|part| line.contains(part))), "no series has {parts}: {page}");
+    }
+    Ok(())
 }

@@ -346,6 +346,7 @@ impl Enrolled {
                 };
                 if let Some(error) = &error {
                     tracing::warn!("cannot renew the node's certificate: {error}");
+                    kontiki_kubelet::metrics::renewal_failed();
                 }
                 failure.send_replace(error);
                 interval = next;

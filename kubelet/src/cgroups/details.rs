@@ -3,17 +3,23 @@
 use std::{collections::BTreeMap, fs, path::Path};
 
 use super::{hierarchy::Hierarchies, table::Version};
-use crate::runtime::{ContainerDetails, DiskUsage};
+use crate::{
+    disk::device_name,
+    runtime::{CgroupDetails, DiskUsage, Transfer},
+};
 
 /// Maximum number of processes to inspect, so that a large container does not delay the caller.
 const PROCESSES_MAX: usize = 1000;
 
 impl Hierarchies {
-    /// Collects a cgroup's process, file descriptor and disk I/O stats.
-    pub fn details(&self, path: &str) -> ContainerDetails {
-        let disks = match self.version() {
-            Version::V1 => disks(&self.read("blkio", path, "blkio.throttle.io_service_bytes_recursive"), ["Read ", "Write "]),
-            Version::V2 => disks(&self.read("io", path, "io.stat"), ["rbytes=", "wbytes="]),
+    /// Collects a cgroup's limits and its process, file descriptor and disk I/O stats.
+    pub fn details(&self, path: &str) -> CgroupDetails {
+        let read = |controller: &str, file: &str| self.read(controller, path, file);
+        let cpu =
+            |file: &str, word: usize| read("cpu", file).split_whitespace().nth(word).and_then(|word| word.parse::<u64>().ok());
+        let (cpu_quota, cpu_period, cpu_shares) = match self.version() {
+            Version::V1 => (cpu("cpu.cfs_quota_us", 0), cpu("cpu.cfs_period_us", 0), cpu("cpu.shares", 0)),
+            Version::V2 => (cpu("cpu.max", 0), cpu("cpu.max", 1), cpu("cpu.weight", 0).map(shares)),
         };
         let processes = self.read("cpu", path, "cgroup.procs");
         let directory = |process: &str| Path::new("/proc").join(process);
@@ -28,12 +34,18 @@ impl Hierarchies {
                 sockets += u64::from(to.to_string_lossy().starts_with("socket:"));
             }
         }
-        ContainerDetails {
+        CgroupDetails {
+            path: path.to_owned(),
+            usage: self.usage(path),
+            started_at: self.created_at(path),
+            cpu_quota,
+            cpu_period,
+            cpu_shares,
             processes: u64::try_from(processes.lines().count()).unwrap_or(u64::MAX),
             open_files,
             sockets,
             open_files_max: open_files_max(&limits),
-            disks,
+            disks: disks(self.version(), read),
         }
     }
 }
@@ -44,8 +56,30 @@ fn open_files_max(limits: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse().ok()
 }
 
+/// Converts a cgroup v2 CPU weight (1 to 10000) to v1 shares (2 to 262144).
+fn shares(weight: u64) -> u64 {
+    2 + weight.saturating_sub(1) * 262_142 / 9999
+}
+
+fn disks(version: Version, read: impl Fn(&str, &str) -> String) -> Vec<DiskUsage> {
+    let [bytes, operations] = match version {
+        Version::V1 => ["io_service_bytes", "io_serviced"]
+            .map(|name| counters(&read("blkio", &format!("blkio.throttle.{name}_recursive")), ["Read ", "Write "])),
+        Version::V2 => {
+            let text = read("io", "io.stat");
+            [["rbytes=", "wbytes="], ["rios=", "wios="]].map(|keys| counters(&text, keys))
+        }
+    };
+    let usage = |(number, bytes): ((u32, u32), [u64; 2])| {
+        let operations = operations.get(&number).copied().unwrap_or_default();
+        let transfer = |index: usize| Transfer { bytes: bytes[index], operations: operations[index] };
+        DiskUsage { device: device_name(number), number, read: transfer(0), written: transfer(1) }
+    };
+    bytes.into_iter().map(usage).collect()
+}
+
 /// Sums the read and write counters, whose keys are `words`, per device. A line is `8:0 Read 12` or `8:0 rbytes=12 wbytes=3`.
-fn disks(text: &str, words: [&str; 2]) -> Vec<DiskUsage> {
+fn counters(text: &str, words: [&str; 2]) -> BTreeMap<(u32, u32), [u64; 2]> {
     let mut disks = BTreeMap::<(u32, u32), [u64; 2]>::new();
     for line in text.lines() {
         let Some((device, rest)) = line.split_once(' ') else { continue };
@@ -57,12 +91,7 @@ fn disks(text: &str, words: [&str; 2]) -> Vec<DiskUsage> {
             *sum += bytes.unwrap_or(0);
         }
     }
-    disks.into_iter().map(|(number, [read, written])| DiskUsage { device: device(number), number, read, written }).collect()
-}
-
-fn device((major, minor): (u32, u32)) -> String {
-    let link = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).unwrap_or_default();
-    link.file_name().map(|name| format!("/dev/{}", name.to_string_lossy())).unwrap_or_default()
+    disks
 }
 
 #[cfg(test)]
@@ -71,14 +100,16 @@ mod tests {
 
     #[test]
     fn disk_stats_match_between_cgroup_v1_and_v2() {
-        let stats = |text: &str, words| -> Vec<_> {
-            disks(text, words).into_iter().map(|disk| (disk.number, disk.read, disk.written)).collect()
+        let read = |_: &str, file: &str| {
+            String::from(match file {
+                "io.stat" => "4095:1 rbytes=10 wbytes=20 rios=2 wios=3\n4095:7 rbytes=1 wbytes=0 rios=1 wios=0\n",
+                "blkio.throttle.io_serviced_recursive" => "4095:1 Read 2\n4095:1 Write 3\n4095:7 Read 1\nTotal 6\n",
+                _ => "4095:1 Read 10\n4095:1 Write 20\n4095:1 Total 30\n4095:7 Read 1\nTotal 31\n",
+            })
         };
-        let first = "4095:1 Read 10\n4095:1 Write 20\n4095:1 Total 30\n4095:7 Read 1\nTotal 31\n";
-        let second = "4095:1 rbytes=10 wbytes=20 rios=2 wios=3\n4095:7 rbytes=1 wbytes=0 rios=1 wios=0\n";
-        let expected = [((4095, 1), 10, 20), ((4095, 7), 1, 0)];
-        assert_eq!(stats(first, ["Read ", "Write "]), expected);
-        assert_eq!(stats(second, ["rbytes=", "wbytes="]), expected);
+        let found = disks(Version::V1, read);
+        assert_eq!(found, disks(Version::V2, read));
+        assert_eq!((found[0].written, found[1].device.as_str()), (Transfer { bytes: 20, operations: 3 }, "4095:7"));
     }
 
     #[test]

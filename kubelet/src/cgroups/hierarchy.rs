@@ -17,6 +17,7 @@ use nix::{
 };
 
 use super::table::{Setting, Version};
+use crate::metrics;
 
 /// Timeout for a cgroup to become empty after its processes are killed.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(5);
@@ -105,6 +106,7 @@ impl Hierarchies {
 
     /// Creates a cgroup and its ancestors, and writes its settings.
     pub fn create(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
+        let _timer = metrics::time_cgroup_operation("create");
         for hierarchy in &self.mounted {
             let mut directory = hierarchy.mount_point.clone();
             for part in self.root.join(path.trim_matches('/')).iter() {
@@ -115,11 +117,16 @@ impl Hierarchies {
                 make(&directory, hierarchy)?;
             }
         }
-        self.apply(path, settings)
+        self.write_settings(path, settings)
     }
 
     /// Writes settings to an existing cgroup.
     pub fn apply(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
+        let _timer = metrics::time_cgroup_operation("update");
+        self.write_settings(path, settings)
+    }
+
+    fn write_settings(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
         for setting in settings {
             let Some(directory) = self.folder(setting.controller, path) else {
                 tracing::debug!(controller = setting.controller, "controller is not mounted; its limit is not enforced");
@@ -146,6 +153,7 @@ impl Hierarchies {
 
     /// Removes a cgroup and its descendants, killing their processes. Succeeds if it does not exist.
     pub fn remove(&self, path: &str) -> io::Result<()> {
+        let _timer = metrics::time_cgroup_operation("destroy");
         let deadline = Instant::now() + REMOVE_DEADLINE;
         for (_, directory) in self.folders(path) {
             while let Err(error) = remove_tree(&directory) {

@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::{hierarchy::Hierarchies, pressure, table::Version};
-use crate::runtime::{Pressures, Throttling, Transfer, Usage};
+use crate::runtime::{Pressures, Throttling, Usage};
 
 impl Hierarchies {
     /// A cgroup's resource usage. Unreadable counters are zero.
@@ -25,9 +25,6 @@ fn usage_v1(read: impl Fn(&str, &str) -> String) -> Usage {
     let (memory, cpu) = (read("memory", "memory.stat"), read("cpu", "cpu.stat"));
     let all = number(&read("memory", "memory.usage_in_bytes"));
     let times = read("cpuacct", "cpuacct.stat");
-    let [bytes, operations] = ["io_service_bytes", "io_serviced"]
-        .map(|figure| read("blkio", &format!("blkio.throttle.{figure}_recursive")))
-        .map(|text| ["Read", "Write"].map(|way| of_disks(&text, &format!("{way} "))));
     Usage {
         cpu_nanoseconds: number(&read("cpuacct", "cpuacct.usage")),
         // `cpuacct.stat` counts in hundredths of a second.
@@ -49,8 +46,6 @@ fn usage_v1(read: impl Fn(&str, &str) -> String) -> Usage {
             throttled: field(&cpu, "nr_throttled"),
             nanoseconds: field(&cpu, "throttled_time"),
         },
-        read: Transfer { bytes: bytes[0], operations: operations[0] },
-        written: Transfer { bytes: bytes[1], operations: operations[1] },
         page_faults: (field(&memory, "total_pgfault"), field(&memory, "total_pgmajfault")),
         processes: number(&read("pids", "pids.current")),
         processes_max: parse_limit(&read("pids", "pids.max")),
@@ -59,7 +54,7 @@ fn usage_v1(read: impl Fn(&str, &str) -> String) -> Usage {
 }
 
 fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
-    let (memory, cpu, disks) = (read("memory", "memory.stat"), read("cpu", "cpu.stat"), read("io", "io.stat"));
+    let (memory, cpu) = (read("memory", "memory.stat"), read("cpu", "cpu.stat"));
     // The root cgroup has no `memory.current`, so fall back to `anon + file`, as cAdvisor does.
     let all = parse_limit(&read("memory", "memory.current")).unwrap_or_else(|| field(&memory, "anon") + field(&memory, "file"));
     let pressure = |controller, file| pressure::read(&read(controller, file));
@@ -83,8 +78,6 @@ fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
             throttled: field(&cpu, "nr_throttled"),
             nanoseconds: field(&cpu, "throttled_usec") * 1000,
         },
-        read: Transfer { bytes: of_disks(&disks, "rbytes="), operations: of_disks(&disks, "rios=") },
-        written: Transfer { bytes: of_disks(&disks, "wbytes="), operations: of_disks(&disks, "wios=") },
         page_faults: (field(&memory, "pgfault"), field(&memory, "pgmajfault")),
         processes: number(&read("pids", "pids.current")),
         processes_max: parse_limit(&read("pids", "pids.max")),
@@ -107,13 +100,6 @@ fn parse_limit(text: &str) -> Option<u64> {
 
 fn field(text: &str, name: &str) -> u64 {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).map_or(0, number)
-}
-
-/// Sums the counter with the key `word` over all devices. A line is `8:0 Read 12` or `8:0 rbytes=12 wbytes=3`.
-fn of_disks(text: &str, word: &str) -> u64 {
-    let rest =
-        |line: &str| line.split_once(' ')?.1.split_once(word).map(|(_, rest)| number(rest.split(' ').next().unwrap_or(rest)));
-    text.lines().filter_map(rest).sum()
 }
 
 #[cfg(test)]
@@ -139,8 +125,6 @@ mod tests {
                 "memory.oom_control" => "oom_kill_disable 0\nunder_oom 0\noom_kill 6\n",
                 "cpuacct.usage" => "3000\n",
                 "cpu.stat" => "nr_periods 4\nnr_throttled 2\nthrottled_time 9000\n",
-                "blkio.throttle.io_service_bytes_recursive" => "8:0 Read 10\n8:0 Write 20\n8:16 Read 1\nTotal 31\n",
-                "blkio.throttle.io_serviced_recursive" => "8:0 Read 2\n8:0 Write 3\nTotal 5\n",
                 _ => "",
             };
             text.to_owned()
@@ -155,13 +139,12 @@ mod tests {
                 "cpu.stat" => {
                     "usage_usec 3\nuser_usec 20000\nsystem_usec 10000\nnr_periods 4\nnr_throttled 2\nthrottled_usec 9\n"
                 }
-                "io.stat" => "8:0 rbytes=10 wbytes=20 rios=2 wios=3 dbytes=0 dios=0\n8:16 rbytes=1 wbytes=0 rios=0 wios=0\n",
                 _ => "",
             };
             text.to_owned()
         });
         assert_eq!(usage, same);
-        assert_eq!((usage.memory_working_set, usage.read.bytes, usage.written.operations), (10, 11, 3));
+        assert_eq!(usage.memory_working_set, 10);
         assert_eq!((usage.oom_kills, usage.memory_limit, usage.limit_hits), (6, Some(40960), 4));
         assert_eq!((parse_limit("max\n"), parse_limit("9223372036854771712\n")), (None, None), "unlimited values parse as None");
     }

@@ -20,6 +20,11 @@ pub fn parse_counters<'a>(text: &'a str) -> BTreeMap<&'a str, Network> {
     text.lines().filter_map(one).collect()
 }
 
+/// Like [`parse_counters`], without the loopback and the interfaces of pods.
+pub fn of_node(text: &str) -> Vec<(&str, Network)> {
+    parse_counters(text).into_iter().filter(|(name, _)| *name != "lo" && !name.starts_with("veth")).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -283,7 +283,8 @@ pub fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 
-fn node_info(options: &Options) -> Value {
+/// The Node's `status.nodeInfo`.
+pub(crate) fn node_info(options: &Options) -> Value {
     let read = |path: &str| fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
     let system = read("/etc/os-release");
     let machine = read("/etc/machine-id");

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use tokio::{sync::broadcast, time::Instant};
 
 use super::{
-    CgroupManager, Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
+    CgroupDetails, CgroupManager, Container, ContainerConfig, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
     ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RuntimeError, RuntimeService, RuntimeStatus,
     Sandbox, SandboxConfig, SandboxStats,
 };
@@ -173,7 +173,11 @@ impl CgroupManager for Instrumented<dyn CgroupManager> {
         timed("container_stats", self.0.container_stats(id)).await
     }
 
-    async fn container_details(&self, id: &str) -> Result<ContainerDetails, RuntimeError> {
+    async fn cgroup_details(&self, name: &str) -> Result<CgroupDetails, RuntimeError> {
+        self.0.cgroup_details(name).await
+    }
+
+    async fn container_details(&self, id: &str) -> Result<CgroupDetails, RuntimeError> {
         self.0.container_details(id).await
     }
 }

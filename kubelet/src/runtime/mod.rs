@@ -25,7 +25,7 @@ pub use self::{
     seccomp::Seccomp,
     services::{CgroupManager, ImageMount, ImageService, ImageVolume, PortStream, RuntimeService},
     stats::{
-        ContainerDetails, ContainerStats, DiskUsage, FileSystem, Network, NodeStats, Pressure, Pressures, SandboxStats, Stall,
+        CgroupDetails, ContainerStats, DiskUsage, FileSystem, Network, NodeStats, Pressure, Pressures, SandboxStats, Stall,
         Throttling, Traffic, Transfer, Usage,
     },
     status::{NotReady, RuntimeHandler, RuntimeStatus},

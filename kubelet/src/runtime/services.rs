@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use super::{
-    Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image, NodeStats,
+    CgroupDetails, Container, ContainerConfig, ContainerStats, ExecRequest, ExecResult, ExecSession, Image, NodeStats,
     RegistryAuth, Resources, RuntimeError, RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
 };
 use crate::{cgroups::CgroupDriver, images::Found};
@@ -130,6 +130,8 @@ pub trait CgroupManager: Send + Sync + 'static {
     async fn node_stats(&self) -> Result<NodeStats, RuntimeError>;
     /// Usage of a running container.
     async fn container_stats(&self, id: &str) -> Result<ContainerStats, RuntimeError>;
+    /// Stats of a cgroup such as `kubepods/burstable`. The node's name is empty.
+    async fn cgroup_details(&self, name: &str) -> Result<CgroupDetails, RuntimeError>;
     /// Stats of a running container that require a scan of its processes.
-    async fn container_details(&self, id: &str) -> Result<ContainerDetails, RuntimeError>;
+    async fn container_details(&self, id: &str) -> Result<CgroupDetails, RuntimeError>;
 }

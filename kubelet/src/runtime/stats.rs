@@ -32,10 +32,6 @@ pub struct Usage {
     /// Number of processes killed by the OOM killer.
     pub oom_kills: u64,
     pub throttling: Throttling,
-    /// Block device reads.
-    pub read: Transfer,
-    /// Block device writes.
-    pub written: Transfer,
     /// Total and major page faults.
     pub page_faults: (u64, u64),
     /// Number of processes and threads.
@@ -99,31 +95,40 @@ pub struct ContainerStats {
     pub written_inodes: u64,
 }
 
-/// Additional stats of a running container, which require a scan of its processes.
+/// Additional stats of a cgroup, which require a scan of its processes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ContainerDetails {
+pub struct CgroupDetails {
+    /// Relative to the node's root cgroup.
+    pub path: String,
+    pub usage: Usage,
+    /// Nanoseconds since the epoch.
+    pub started_at: i64,
+    /// Microseconds of CPU time in each period; `None` if unlimited.
+    pub cpu_quota: Option<u64>,
+    /// In microseconds.
+    pub cpu_period: Option<u64>,
+    /// In the unit of cgroup v1.
+    pub cpu_shares: Option<u64>,
     /// Number of processes, excluding threads.
     pub processes: u64,
     /// Open file descriptors, including sockets.
     pub open_files: u64,
     /// Open sockets.
     pub sockets: u64,
-    /// The main process's open file limit; `None` if unlimited.
+    /// The main process's open file limit; `None` without a process.
     pub open_files_max: Option<u64>,
     pub disks: Vec<DiskUsage>,
 }
 
-/// A container's I/O on one block device.
+/// A cgroup's I/O on one block device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// The device's path, if known.
+    /// The device's path, or `MAJOR:MINOR` if that is unknown.
     pub device: String,
     /// Major and minor device numbers.
     pub number: (u32, u32),
-    /// Bytes read.
-    pub read: u64,
-    /// Bytes written.
-    pub written: u64,
+    pub read: Transfer,
+    pub written: Transfer,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -175,6 +180,8 @@ pub struct NodeStats {
     pub node: Usage,
     /// File system of images and containers.
     pub file_system: FileSystem,
+    /// Major and minor device numbers of that file system.
+    pub device: (u32, u32),
     /// Bytes of all images.
     pub image_bytes: u64,
     /// In bytes, if known.

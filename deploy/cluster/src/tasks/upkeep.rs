@@ -41,6 +41,7 @@ pub async fn renew_certificates(running: Arc<Running>) {
             let has_failed = renewed.is_err();
             running.report_result("renew the certificates", renewed);
             if has_failed {
+                kontiki_kubelet::metrics::renewal_failed();
                 sleep_with_jitter(RENEWAL_BACKOFF).await;
             } else {
                 listed = servers;

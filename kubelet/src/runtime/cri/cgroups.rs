@@ -11,11 +11,11 @@ use async_trait::async_trait;
 use super::{Cri, api, config::CgroupFeatures, failed};
 use crate::{
     cgroups::{CgroupDriver, Hierarchies, table::Version},
-    disk::file_system,
+    disk::{device, file_system},
     network::{pod::INTERFACE, traffic},
     pods::config::GROUPS,
     runtime::{
-        CgroupManager, ContainerDetails, ContainerStats, NodeStats, Resources, RuntimeError, SandboxConfig, SandboxStats, Usage,
+        CgroupDetails, CgroupManager, ContainerStats, NodeStats, Resources, RuntimeError, SandboxConfig, SandboxStats, Usage,
     },
 };
 
@@ -148,7 +148,12 @@ impl CgroupManager for Cri {
         self.with_cgroups("read stats", move |Cgroups { hierarchies, driver }| {
             // containerd creates its snapshot directory on first use.
             let existing = images.mount_point.ancestors().find(|directory| directory.exists()).unwrap_or(&images.mount_point);
-            Ok(NodeStats { file_system: file_system(existing), image_bytes: images.used_bytes, ..driver.node_stats(hierarchies) })
+            Ok(NodeStats {
+                file_system: file_system(existing),
+                device: device(existing),
+                image_bytes: images.used_bytes,
+                ..driver.node_stats(hierarchies)
+            })
         })
         .await
     }
@@ -165,7 +170,12 @@ impl CgroupManager for Cri {
         .await
     }
 
-    async fn container_details(&self, id: &str) -> Result<ContainerDetails, RuntimeError> {
+    async fn cgroup_details(&self, name: &str) -> Result<CgroupDetails, RuntimeError> {
+        let path = if name.is_empty() { String::new() } else { self.driver().path(name) };
+        self.with_cgroups("read stats", move |cgroups| Ok(cgroups.hierarchies.details(&path))).await
+    }
+
+    async fn container_details(&self, id: &str) -> Result<CgroupDetails, RuntimeError> {
         let (uid, id) = (self.shared.pods.pod_of_container(id)?, id.to_owned());
         self.with_cgroups("read stats", move |cgroups| {
             Ok(cgroups.hierarchies.details(&cgroups.container(&uid, &id).context("the container has no cgroup")?))

@@ -20,6 +20,7 @@ use tonic::{Code, Status};
 use super::{Cri, REQUEST_TIMEOUT, api, failed, oom};
 use crate::{
     key_locks::KeyLocks,
+    metrics,
     runtime::{Container, ContainerState, ContainerUser, RuntimeError, Sandbox, SandboxState},
 };
 
@@ -120,9 +121,11 @@ impl Cri {
         let is_evented = AtomicBool::new(false);
         let relist = async {
             loop {
+                let (duration, _interval) = metrics::time_relist();
                 if let Err(error) = self.relist().await {
                     tracing::debug!(%error, "cannot list the runtime's pods");
                 }
+                drop(duration);
                 tokio::time::sleep(RELIST_PERIOD).await;
                 if is_evented.load(Ordering::Relaxed) {
                     tokio::time::sleep(EVENTED_RELIST_PERIOD - RELIST_PERIOD).await;

@@ -45,7 +45,7 @@ use tokio::sync::{broadcast, watch};
 
 use self::state::State;
 use super::{
-    CgroupManager, Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
+    CgroupDetails, CgroupManager, Container, ContainerConfig, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
     ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RuntimeError, RuntimeService, RuntimeStatus,
     Sandbox, SandboxConfig, SandboxStats,
 };
@@ -332,7 +332,11 @@ impl CgroupManager for Embedded {
         self.stats_of_container(id).await
     }
 
-    async fn container_details(&self, id: &str) -> Result<ContainerDetails, RuntimeError> {
+    async fn cgroup_details(&self, name: &str) -> Result<CgroupDetails, RuntimeError> {
+        self.details_of_cgroup(name.to_owned()).await
+    }
+
+    async fn container_details(&self, id: &str) -> Result<CgroupDetails, RuntimeError> {
         self.details_of_container(id).await
     }
 }

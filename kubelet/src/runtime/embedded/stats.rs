@@ -6,9 +6,9 @@ use super::{Embedded, blocking};
 use crate::{
     cgroups::CgroupDriver,
     dir_size,
-    disk::file_system,
+    disk::{device, file_system},
     network::traffic,
-    runtime::{ContainerDetails, ContainerStats, NodeStats, RuntimeError, SandboxStats},
+    runtime::{CgroupDetails, ContainerStats, NodeStats, RuntimeError, SandboxStats},
 };
 
 impl Embedded {
@@ -23,10 +23,14 @@ impl Embedded {
         .await
     }
 
-    pub(super) async fn details_of_container(&self, id: &str) -> Result<ContainerDetails, RuntimeError> {
+    pub(super) async fn details_of_container(&self, id: &str) -> Result<CgroupDetails, RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+        self.details_of_cgroup(record.cgroup).await
+    }
+
+    pub(super) async fn details_of_cgroup(&self, path: String) -> Result<CgroupDetails, RuntimeError> {
         let runtime = self.clone();
-        blocking("read stats", move || Ok(runtime.shared.options.hierarchies.details(&record.cgroup))).await
+        blocking("read stats", move || Ok(runtime.shared.options.hierarchies.details(&path))).await
     }
 
     pub(super) async fn stats_of_sandbox(&self, id: &str) -> Result<SandboxStats, RuntimeError> {
@@ -47,7 +51,7 @@ impl Embedded {
             let options = &runtime.shared.options;
             let image_bytes = options.images.list().iter().map(|image| image.size).sum();
             let cgroups = CgroupDriver::Cgroupfs.node_stats(&options.hierarchies);
-            Ok(NodeStats { file_system: file_system(&options.data), image_bytes, ..cgroups })
+            Ok(NodeStats { file_system: file_system(&options.data), device: device(&options.data), image_bytes, ..cgroups })
         })
         .await
     }

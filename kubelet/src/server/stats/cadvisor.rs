@@ -1,66 +1,99 @@
 //! `/metrics/cadvisor`: cgroup usage under cAdvisor's metric names. Metrics that Kontiki does not measure are omitted.
 //!
-//! As in cAdvisor, the cgroup `/` represents the node, and a series with an empty `container` label represents the whole pod.
-//! Exclude both when summing over containers.
+//! As in cAdvisor, the cgroup `/` represents the node, and a series with an empty `container` label represents a pod or a
+//! parent of pods. Exclude them when summing over containers.
 
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{
-    PodStats, Stats,
-    container_details::detail_metrics,
+    Stats, cadvisor_io,
     exposition::{Metric, number, seconds, write},
     gather,
 };
 use crate::{
     Options,
+    cgroups::swap_space,
+    images,
+    node::object::node_info,
     pods::{Pods, config, model},
-    runtime::{Container, Pressure, Traffic, Usage},
+    runtime::{CgroupDetails, Container, Pressure, Usage},
 };
-
-/// Renders `/metrics/cadvisor`.
-pub async fn cadvisor(options: &Options, pods: &Pods) -> String {
-    let stats = gather(options, pods).await;
-    let mut metrics = used(&stats);
-    metrics.extend(limits(&stats));
-    metrics.extend(traffic(&stats));
-    metrics.extend(detail_metrics(options, &stats).await);
-    let mut cores = Metric::new("machine_cpu_cores", "gauge", "Number of logical CPU cores.");
-    cores.add(&[], number(options.capacity.cpu_millis) / 1000.0);
-    let mut memory = Metric::new("machine_memory_bytes", "gauge", "Amount of memory installed on the machine.");
-    memory.add(&[], number(stats.memory_bytes));
-    metrics.extend([cores, memory]);
-    metrics.retain(|metric| !metric.is_empty());
-    write(&metrics, None)
-}
 
 /// The metric labels of a cgroup.
 pub(super) type Labels = Vec<(&'static str, String)>;
 
-pub(super) fn labels(pod: Option<&Pod>, container: Option<&Container>) -> Labels {
-    let id = match (pod, container) {
-        (None, _) => "/".to_owned(),
-        (Some(pod), None) => format!("/{}", config::cgroup(pod)),
-        (Some(pod), Some(container)) => format!("/{}/{}", config::cgroup(pod), container.id),
-    };
+/// The node, a QoS class, a pod or a container.
+pub(super) struct Cgroup {
+    pub labels: Labels,
+    pub details: CgroupDetails,
+    /// Usage of the image file system; only for the node and for containers.
+    pub stored_bytes: Option<u64>,
+}
+
+/// Renders `/metrics/cadvisor`.
+pub async fn cadvisor(options: &Options, pods: &Pods) -> String {
+    let stats = gather(options, pods).await;
+    let cgroups = cgroups(options, &stats).await;
+    let mut metrics = used(&cgroups);
+    metrics.extend(gauges(&cgroups, stats.at));
+    metrics.extend(cadvisor_io::disks(&cgroups));
+    metrics.extend(cadvisor_io::file_systems(&stats, &cgroups));
+    metrics.extend(cadvisor_io::interfaces(&stats, options.cgroups.driver()));
+    metrics.extend(machine(options));
+    metrics.retain(|metric| !metric.is_empty());
+    write(&metrics, None)
+}
+
+async fn cgroups(options: &Options, stats: &Stats) -> Vec<Cgroup> {
+    let (mut cgroups, file_system) = (Vec::new(), stats.node.file_system);
+    for name in [""].into_iter().chain(config::GROUPS) {
+        let Ok(details) = options.cgroups.cgroup_details(name).await else { continue };
+        let stored_bytes = name.is_empty().then_some(file_system.capacity_bytes.saturating_sub(file_system.available_bytes));
+        cgroups.push(Cgroup { labels: labels(&details.path, None, [""; 3]), details, stored_bytes });
+    }
+    for one in &stats.pods {
+        let Ok(details) = options.cgroups.cgroup_details(&config::cgroup(&one.pod)).await else { continue };
+        let parent = details.path.clone();
+        let details = CgroupDetails { started_at: one.started_at, ..details };
+        cgroups.push(Cgroup { labels: labels(&parent, Some(&one.pod), [""; 3]), details, stored_bytes: None });
+        for (container, stats) in &one.containers {
+            // A container in a virtual machine has no cgroup on the node, but its runtime reports its usage.
+            let details = options.cgroups.container_details(&container.id).await;
+            let details = details
+                .unwrap_or_else(|_| CgroupDetails { path: format!("{parent}/{}", container.id), ..CgroupDetails::default() });
+            cgroups.push(Cgroup {
+                labels: labels(&details.path, Some(&one.pod), [&container.name, &image(&one.pod, container), &container.id]),
+                details: CgroupDetails { usage: stats.usage, started_at: container.started_at, ..details },
+                stored_bytes: Some(stats.written_bytes),
+            });
+        }
+    }
+    cgroups
+}
+
+/// The image's normalized name, such as `docker.io/library/nginx:1.21`. The runtime may know only its ID.
+fn image(pod: &Pod, container: &Container) -> String {
+    let name = model::container(pod, &container.name).and_then(|spec| images::name::parse(spec.image.as_deref()?).ok());
+    name.map_or_else(|| container.image.clone(), |name| name.whole())
+}
+
+pub(super) fn labels(path: &str, pod: Option<&Pod>, [container, image, name]: [&str; 3]) -> Labels {
     let of_pod = |part: fn(&Pod) -> &str| pod.map(part).unwrap_or_default().to_owned();
-    let of_container = |part: fn(&Container) -> &String| container.map(part).cloned().unwrap_or_default();
     vec![
-        ("container", of_container(|container| &container.name)),
-        ("id", id),
-        ("image", of_container(|container| &container.image)),
-        ("name", of_container(|container| &container.id)),
+        ("container", container.to_owned()),
+        ("id", format!("/{path}")),
+        ("image", image.to_owned()),
+        ("name", name.to_owned()),
         ("namespace", of_pod(model::namespace)),
         ("pod", of_pod(model::name)),
     ]
 }
 
 pub(super) fn add(metric: &mut Metric, labels: &Labels, more: &[(&str, &str)], value: f64) {
-    let labels: Vec<_> = labels.iter().map(|(name, value)| (*name, value.as_str())).chain(more.iter().copied()).collect();
+    let mut labels: Vec<_> = labels.iter().map(|(name, value)| (*name, value.as_str())).chain(more.iter().copied()).collect();
+    labels.sort_unstable();
     metric.add(&labels, value);
 }
-
-/// The default CFS period, in microseconds.
-const CPU_PERIOD: u64 = 100_000;
 
 /// Extracts one metric value from a cgroup's usage, if available.
 type Part = fn(&Usage) -> Option<f64>;
@@ -70,7 +103,7 @@ fn waited(pressure: Option<Pressure>, all: bool) -> Option<f64> {
 }
 
 /// Name, type, help text and value of each metric.
-const PARTS: [(&str, &str, &str, Part); 27] = [
+const PARTS: [(&str, &str, &str, Part); 23] = [
     ("cpu_usage_seconds_total", "counter", "Cumulative cpu time consumed in seconds.", |usage| {
         Some(seconds(usage.cpu_nanoseconds))
     }),
@@ -102,10 +135,6 @@ const PARTS: [(&str, &str, &str, Part); 27] = [
     ("oom_events_total", "counter", "Count of out of memory events observed for the container", |usage| {
         Some(number(usage.oom_kills))
     }),
-    ("fs_reads_bytes_total", "counter", "Cumulative count of bytes read", |usage| Some(number(usage.read.bytes))),
-    ("fs_reads_total", "counter", "Cumulative count of reads completed", |usage| Some(number(usage.read.operations))),
-    ("fs_writes_bytes_total", "counter", "Cumulative count of bytes written", |usage| Some(number(usage.written.bytes))),
-    ("fs_writes_total", "counter", "Cumulative count of writes completed", |usage| Some(number(usage.written.operations))),
     ("threads", "gauge", "Number of threads running inside the container", |usage| Some(number(usage.processes))),
     ("threads_max", "gauge", "Maximum number of threads in the container, 0 if unlimited", |usage| {
         Some(number(usage.processes_max.unwrap_or(0)))
@@ -130,12 +159,8 @@ const PARTS: [(&str, &str, &str, Part); 27] = [
     }),
 ];
 
-fn used(all_stats: &Stats) -> Vec<Metric> {
-    let mut groups = vec![(labels(None, None), &all_stats.node.node)];
-    for one in &all_stats.pods {
-        groups.push((labels(Some(&one.pod), None), &one.sandbox.usage));
-        groups.extend(one.containers.iter().map(|(container, stats)| (labels(Some(&one.pod), Some(container)), &stats.usage)));
-    }
+fn used(cgroups: &[Cgroup]) -> Vec<Metric> {
+    let groups: Vec<_> = cgroups.iter().map(|cgroup| (&cgroup.labels, &cgroup.details.usage)).collect();
     let metric = |(name, kind, help, part): (&str, &'static str, &'static str, Part)| {
         let mut metric = Metric::new(format!("container_{name}"), kind, help);
         // There is no per-CPU breakdown.
@@ -152,96 +177,54 @@ fn used(all_stats: &Stats) -> Vec<Metric> {
     for (labels, usage) in &groups {
         let (all, major) = usage.page_faults;
         for (kind, count) in [("pgfault", all), ("pgmajfault", major)] {
-            add(&mut failures, labels, &[("failure_type", kind), ("scope", "container")], number(count));
+            for scope in ["container", "hierarchy"] {
+                add(&mut failures, labels, &[("failure_type", kind), ("scope", scope)], number(count));
+            }
         }
     }
     PARTS.into_iter().map(metric).chain([failures]).collect()
 }
 
-/// Metrics for containers' limits, start times and writable layer usage.
-fn limits(all_stats: &Stats) -> [Metric; 9] {
-    let mut memory = Metric::new("container_spec_memory_limit_bytes", "gauge", "Memory limit for the container.");
-    let mut swap = Metric::new("container_spec_memory_swap_limit_bytes", "gauge", "Memory swap limit for the container.");
-    let mut reserved =
-        Metric::new("container_spec_memory_reservation_limit_bytes", "gauge", "Memory reservation for the container.");
-    let mut quota = Metric::new("container_spec_cpu_quota", "gauge", "CPU quota of the container.");
-    let mut period = Metric::new("container_spec_cpu_period", "gauge", "CPU period of the container.");
-    let mut start =
-        Metric::new("container_start_time_seconds", "gauge", "Start time of the container since unix epoch in seconds.");
-    let mut shares = Metric::new("container_spec_cpu_shares", "gauge", "CPU share of the container.");
-    let mut seen = Metric::new("container_last_seen", "gauge", "Last time a container was seen by the exporter");
-    let mut written = Metric::new(
-        "container_fs_usage_bytes",
-        "gauge",
-        "Number of bytes that are consumed by the container on this filesystem.",
-    );
-    for PodStats { pod, containers, .. } in &all_stats.pods {
-        for (container, stats) in containers {
-            let labels = labels(Some(pod), Some(container));
-            add(&mut start, &labels, &[], seconds(u64::try_from(container.started_at).unwrap_or(0)));
-            add(&mut written, &labels, &[], number(stats.written_bytes));
-            add(&mut seen, &labels, &[], number(u64::try_from(all_stats.at.as_second()).unwrap_or(0)));
-            // The kernel's value, rounded to whole pages.
-            add(&mut memory, &labels, &[], number(stats.usage.memory_limit.unwrap_or(0)));
-            add(&mut swap, &labels, &[], number(stats.usage.swap_limit.unwrap_or(0)));
-            add(&mut reserved, &labels, &[], 0.0);
-            let Some(spec) = model::container(pod, &container.name) else { continue };
-            let resources = config::resources(pod, spec.resources.as_ref(), all_stats.memory_bytes);
-            let positive = |value: Option<i64>| number(value.and_then(|value| u64::try_from(value).ok()).unwrap_or(0));
-            add(&mut shares, &labels, &[], number(resources.cpu_shares.unwrap_or(0)));
-            if resources.cpu_quota.is_some() {
-                add(&mut quota, &labels, &[], positive(resources.cpu_quota));
+/// Limits, processes and times.
+fn gauges(cgroups: &[Cgroup], now: jiff::Timestamp) -> Vec<Metric> {
+    let gauge = |name: &str, help: &'static str, value: &dyn Fn(&CgroupDetails) -> Option<u64>| {
+        let mut metric = Metric::new(format!("container_{name}"), "gauge", help);
+        let more: &[(&str, &str)] = if name == "ulimits_soft" { &[("ulimit", "max_open_files")] } else { &[] };
+        for cgroup in cgroups {
+            if let Some(value) = value(&cgroup.details) {
+                add(&mut metric, &cgroup.labels, more, number(value));
             }
-            add(&mut period, &labels, &[], number(resources.cpu_period.unwrap_or(CPU_PERIOD)));
         }
-    }
-    [memory, swap, reserved, quota, period, shares, start, seen, written]
+        metric
+    };
+    vec![
+        gauge("spec_memory_limit_bytes", "Memory limit, 0 if unlimited.", &|cgroup| cgroup.usage.memory_limit.or(Some(0))),
+        gauge("spec_memory_swap_limit_bytes", "Swap limit, 0 if unlimited.", &|cgroup| cgroup.usage.swap_limit.or(Some(0))),
+        gauge("spec_memory_reservation_limit_bytes", "Memory reservation for the container.", &|_| Some(0)),
+        gauge("spec_cpu_quota", "CPU quota of the container.", &|cgroup| cgroup.cpu_quota),
+        gauge("spec_cpu_period", "CPU period of the container.", &|cgroup| cgroup.cpu_period),
+        gauge("spec_cpu_shares", "CPU share of the container.", &|cgroup| cgroup.cpu_shares),
+        gauge("start_time_seconds", "Start time since the epoch.", &|cgroup| (cgroup.started_at / 1_000_000_000).try_into().ok()),
+        gauge("last_seen", "Last time a container was seen by the exporter", &|_| now.as_second().try_into().ok()),
+        gauge("processes", "Number of processes running inside the container.", &|cgroup| Some(cgroup.processes)),
+        gauge("file_descriptors", "Number of files that the container has open.", &|cgroup| Some(cgroup.open_files)),
+        gauge("sockets", "Number of sockets that the container has open.", &|cgroup| Some(cgroup.sockets)),
+        gauge("ulimits_soft", "Soft ulimit of the container's root process.", &|cgroup| cgroup.open_files_max),
+    ]
 }
 
-/// Network metrics of pods.
-fn traffic(stats: &Stats) -> Vec<Metric> {
-    type Part = fn(&Traffic) -> u64;
-    let parts: [(&str, Part); 4] = [
-        ("bytes", |traffic| traffic.bytes),
-        ("packets", |traffic| traffic.packets),
-        ("errors", |traffic| traffic.errors),
-        ("packets_dropped", |traffic| traffic.dropped),
-    ];
-    let mut metrics = Vec::new();
-    for (name, part) in parts {
-        for is_sent in [false, true] {
-            let way = if is_sent { "transmit" } else { "receive" };
-            let mut metric = Metric::new(
-                format!("container_network_{way}_{name}_total"),
-                "counter",
-                "Cumulative count on the pod's interface",
-            );
-            for one in &stats.pods {
-                let Some(network) = &one.sandbox.network else { continue };
-                let traffic = if is_sent { &network.sent } else { &network.received };
-                add(&mut metric, &labels(Some(&one.pod), None), &[("interface", "eth0")], number(part(traffic)));
-            }
-            metrics.push(metric);
-        }
-    }
-    metrics
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn id_label_is_the_cgroup_path() {
-        let id = |resources: serde_json::Value| {
-            let spec = json!({"containers": [{"name": "a", "resources": resources}]});
-            let pod = serde_json::from_value(json!({"metadata": {"uid": "u"}, "spec": spec})).unwrap();
-            labels(Some(&pod), None).into_iter().find(|(name, _)| *name == "id").unwrap().1
-        };
-        assert_eq!(id(json!({})), "/kubepods/besteffort/podu");
-        assert_eq!(id(json!({"requests": {"cpu": "1"}})), "/kubepods/burstable/podu");
-    }
+fn machine(options: &Options) -> [Metric; 3] {
+    let info = node_info(options);
+    let labels = [("boot_id", "bootID"), ("machine_id", "machineID"), ("system_uuid", "systemUUID")];
+    let labels = labels.map(|(label, field)| (label, info[field].as_str().unwrap_or_default()));
+    let gauge = |name: &'static str, help: &'static str, value: f64| {
+        let mut metric = Metric::new(name, "gauge", help);
+        metric.add(&labels, value);
+        metric
+    };
+    [
+        gauge("machine_cpu_cores", "Number of logical CPU cores.", number(options.capacity.cpu_millis) / 1000.0),
+        gauge("machine_memory_bytes", "Amount of memory installed on the machine.", number(options.capacity.memory_bytes)),
+        gauge("machine_swap_bytes", "Amount of swap space on the machine.", number(swap_space())),
+    ]
 }

@@ -121,7 +121,7 @@ pub async fn kubelet(options: &Options, pods: &Pods) -> String {
         [("compiler", "rustc"), ("git_version", version::GIT_VERSION), ("major", version::MAJOR), ("minor", version::MINOR)];
     build.add(&labels, 1.0);
     let mut metrics = vec![name, running, containers, build, total_volumes(&pods.list(), &stats)];
-    metrics.extend(certificate(&(options.certificate)(), stats.at));
+    metrics.extend(["client", "server"].into_iter().filter_map(|role| certificate(role, &(options.certificate)(), stats.at)));
     metrics.extend(started(&pods.started.list()));
     metrics.extend(volumes(&stats));
     write(&metrics, None)
@@ -144,11 +144,11 @@ fn total_volumes(pods: &[Arc<Pod>], stats: &Stats) -> Metric {
     metric
 }
 
-/// The TTL of the node's certificate. The node loses access if it expires before renewal.
-fn certificate(own: &CertifiedKey, now: jiff::Timestamp) -> Option<Metric> {
+/// The TTL of the node's certificate, which has both roles. The node loses access if it expires before renewal.
+fn certificate(role: &str, own: &CertifiedKey, now: jiff::Timestamp) -> Option<Metric> {
     let ends = x509_parser::parse_x509_certificate(own.end_entity_cert().ok()?).ok()?.1.validity().not_after.timestamp();
-    let help = "[ALPHA] Gauge of the TTL (time-to-live) of the Kubelet's client certificate, in seconds";
-    let mut metric = Metric::new("kubelet_certificate_manager_client_ttl_seconds", "gauge", help);
+    let help = "[ALPHA] Gauge of the TTL (time-to-live) of the Kubelet's certificate, in seconds";
+    let mut metric = Metric::new(format!("kubelet_certificate_manager_{role}_ttl_seconds"), "gauge", help);
     #[allow(clippy::cast_precision_loss, reason = "metrics are floating-point numbers")]
     metric.add(&[], (ends - now.as_second()) as f64);
     Some(metric)
@@ -225,6 +225,7 @@ mod tests {
             node: NodeStats { node: usage, ..NodeStats::default() },
             pods: vec![PodStats {
                 pod: Arc::new(pod),
+                sandbox_id: String::new(),
                 sandbox: SandboxStats { usage, ..SandboxStats::default() },
                 containers: Vec::new(),
                 started_at: 0,

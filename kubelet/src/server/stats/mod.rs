@@ -1,8 +1,8 @@
 //! Stats of the node and its pods, gathered once per request and rendered as JSON or as metrics.
 
 mod cadvisor;
+mod cadvisor_io;
 mod claims;
-mod container_details;
 mod ephemeral_storage;
 mod exposition;
 mod rates;
@@ -39,6 +39,7 @@ use crate::{
 
 pub struct PodStats {
     pub pod: Arc<Pod>,
+    pub sandbox_id: String,
     /// Totals across the pod's containers.
     pub sandbox: SandboxStats,
     /// Running containers only.
@@ -87,7 +88,15 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
             }
             containers.sort_by(|(left, _), (right, _)| left.name.cmp(&right.name));
             let (started_at, claims) = (sandbox.created_at, claims::measure(claims).await);
-            Some(PodStats { pod, sandbox: stats, containers, started_at, claims, ephemeral_usage: EphemeralUsage::default() })
+            Some(PodStats {
+                pod,
+                sandbox_id: sandbox.id,
+                sandbox: stats,
+                containers,
+                started_at,
+                claims,
+                ephemeral_usage: EphemeralUsage::default(),
+            })
         })
     });
     // Collect the futures first: a stream holding the borrowing closure cannot be used in a spawned task.

@@ -30,11 +30,7 @@ fn add_host_stats(node: &mut Value, at: &str) {
     let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
     let began = read("/proc/stat").lines().find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok());
     node["startTime"] = json!(began.and_then(|began| Timestamp::from_second(began).ok()).map(time));
-    let carried = read("/proc/net/dev");
-    // Pod interfaces are reported with their pods.
-    let is_own = |name: &str| name != "lo" && !name.starts_with("veth");
-    let own = traffic::parse_counters(&carried).into_iter().filter(|(name, _)| is_own(name));
-    node["network"] = network(at, &own.collect::<Vec<_>>());
+    node["network"] = network(at, &traffic::of_node(&read("/proc/net/dev")));
     if let Some(processes) = eviction::processes() {
         let running = processes.capacity.saturating_sub(processes.available);
         node["rlimit"] = json!({ "time": at, "maxpid": processes.capacity, "curproc": running });
@@ -253,6 +249,7 @@ mod tests {
             },
             pods: vec![PodStats {
                 pod: Arc::new(pod),
+                sandbox_id: String::new(),
                 sandbox: SandboxStats { usage, ..SandboxStats::default() },
                 containers: Vec::new(),
                 started_at: 0,
