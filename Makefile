@@ -16,9 +16,9 @@ CARGO_TEST := $(ENV) cargo test --locked --workspace --quiet
 SUDO = sudo $(addprefix --preserve-env=,$(filter KONTIKI_%,$(.VARIABLES))) KUBECONFIG="$${KUBECONFIG:-$$HOME/.kube/config}"
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,$(SUDO))
 
-.PHONY: setup setup-dist setup-check setup-test setup-fuzz setup-vm setup-arm64 setup-arm64-vm
+.PHONY: setup setup-dist setup-check setup-test setup-fuzz setup-vm setup-arm64 setup-arm64-vm setup-ecosystem
 setup: ; @tools/setup.sh build
-setup-dist setup-check setup-test setup-fuzz setup-vm setup-arm64 setup-arm64-vm: ; @tools/setup.sh $(@:setup-%=%)
+setup-dist setup-check setup-test setup-fuzz setup-vm setup-arm64 setup-arm64-vm setup-ecosystem: ; @tools/setup.sh $(@:setup-%=%)
 
 # Building and running
 
@@ -62,7 +62,7 @@ test-release: setup-vm build
 $(CHECKS) $(CLUSTER_TESTS) $(RELEASE_TESTS) test-release:
 	@$(STAGES) $@
 
-.PHONY: simulate fuzz chaos test-vm test-vm-short test-vm-package test-vm-containerd test-vm-wireguard test-arm64 test-install
+.PHONY: simulate fuzz chaos test-vm test-vm-short test-vm-package test-vm-containerd test-vm-wireguard test-arm64 test-install test-ecosystem
 # `make simulate SEEDS=5000` runs more seeds than `make test`; `make simulate SEED=17` replays one.
 simulate: setup
 	@$(CARGO_TEST) --features kontiki-store/simulation --test simulation -- $(if $(SEED),--seed $(SEED) --trace,--seeds $(or $(SEEDS),1000))
@@ -94,6 +94,10 @@ test-arm64: setup-dist setup-arm64-vm build-arm64
 # Builds the last commit from scratch with `cargo install --git` and runs a cluster with it. ARGS= passes options to Cargo.
 test-install: setup-test
 	tools/test-install.sh $(ARGS)
+
+# Spark, Argo CD and Prometheus in an offline cluster: see docs/ecosystem.md.
+test-ecosystem: setup-ecosystem quick
+	$(ENV) tools/ecosystem/run.sh $(QUICK)
 
 # Benchmarks
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the system packages that a task needs. On Debian and Ubuntu it uses apt, with sudo if necessary; elsewhere it lists them.
-# usage: tools/setup.sh build|dist|check|test|fuzz|vm|arm64|arm64-vm
+# usage: tools/setup.sh build|dist|check|test|fuzz|vm|arm64|arm64-vm|ecosystem
 set -euo pipefail
 task=${1:-build}
 PATH=$PATH:/usr/sbin:/sbin
@@ -19,7 +19,7 @@ need ip iproute2
 exists '/usr/lib*/libclang*.so*' || exists '/usr/lib/llvm-*/lib/libclang.so*' || packages+=(libclang-dev)
 has clang++ || exists '/usr/bin/clang++-[0-9]*' || packages+=(clang)
 ! has apt-get || [ -e /etc/ssl/certs/ca-certificates.crt ] || packages+=(ca-certificates)
-if [[ $task =~ ^(check|test|vm)$ ]]; then
+if [[ $task =~ ^(check|test|vm|ecosystem)$ ]]; then
   need shellcheck shellcheck
   need curl curl
   need unzip unzip
@@ -47,6 +47,10 @@ if [ "$task" = arm64-vm ]; then
   need qemu-system-aarch64 qemu-system-arm
   need depmod kmod
   for program in mmdebstrap cpio; do need $program $program; done
+  [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || packages+=(debian-archive-keyring)
+fi
+if [ "$task" = ecosystem ]; then
+  for program in mmdebstrap mount; do need $program $program; done
   [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || packages+=(debian-archive-keyring)
 fi
 # The tests under QEMU run only as root on x86-64.

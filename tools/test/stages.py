@@ -72,6 +72,7 @@ def lint_shell() -> Results:
         " tools/bench/{scale,pod-cost,kubernetes,bind,node,peers,failover}.sh"
         " tools/{check,client,container}-tools.sh tools/*arm64*.sh"
         " tools/{adopt-build,conda-forge,dashboard,dist,env,kubectl,released-build,seaweedfs,setup,test-install,test-vm}.sh"
+        " tools/ecosystem/*.sh"
     )
 
 

@@ -1,4 +1,4 @@
-# Runs checks and reports their results. Part of tools/test-vm.sh.
+# Runs checks and reports their results. Part of tools/test-vm.sh and tools/ecosystem/run.sh.
 # shellcheck shell=bash disable=SC2154 # Variables come from tools/test-vm.sh.
 
 # Seconds that one command or one awaited condition may take. Generous, because the guest may be emulated on a busy machine.
