@@ -15,7 +15,7 @@ use futures::Stream;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::{Body as _, Frame, SizeHint};
-use kontiki_api::status::Status;
+use kontiki_api::{object::Chunk, status::Status};
 use serde_json::Value;
 use tokio::sync::mpsc::{self, error::TryRecvError};
 
@@ -138,30 +138,21 @@ fn coalesce(first: Bytes, mut more: impl Iterator<Item = Bytes>) -> (Bytes, Opti
 
 /// Builds a response of known length from buffered chunks.
 #[must_use]
-pub fn of_chunks(code: StatusCode, content_type: HeaderValue, chunks: Vec<Bytes>) -> Response<Body> {
+pub fn of_chunks(code: StatusCode, content_type: HeaderValue, chunks: Vec<Chunk>) -> Response<Body> {
     let all = Arc::new(chunks);
-    let body = Pieces { all: all.clone(), next: 0, left: None }.map_err(|never| match never {}).boxed_unsync();
+    let body = Pieces { all: all.clone(), next: 0, remaining: all.iter().map(Chunk::size).sum() }
+        .map_err(|never| match never {})
+        .boxed_unsync();
     let mut response = with_body(code, content_type, body);
     response.extensions_mut().insert(gzip::Plain(all));
     response
 }
 
 struct Pieces {
-    all: Arc<Vec<Bytes>>,
+    all: Arc<Vec<Chunk>>,
     next: usize,
-    /// The chunk that did not fit in the previous frame.
-    left: Option<Bytes>,
-}
-
-impl Iterator for Pieces {
-    type Item = Bytes;
-
-    fn next(&mut self) -> Option<Bytes> {
-        self.left.take().or_else(|| {
-            self.next += 1;
-            self.all.get(self.next - 1).cloned()
-        })
-    }
+    /// Total size of the chunks from `next` on.
+    remaining: usize,
 }
 
 impl http_body::Body for Pieces {
@@ -169,19 +160,27 @@ impl http_body::Body for Pieces {
     type Error = std::convert::Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let Some(first) = self.next() else { return Poll::Ready(None) };
-        let (chunk, left) = coalesce(first, &mut *self);
-        self.left = left;
+        if self.next == self.all.len() {
+            return Poll::Ready(None);
+        }
+        let (rest, mut size) = (&self.all[self.next..], 0);
+        let fitting = rest.iter().take_while(|chunk| {
+            size += chunk.size();
+            size <= COALESCE_BYTES
+        });
+        let count = fitting.count().max(1);
+        let chunk = Chunk::join(&rest[..count]);
+        self.next += count;
+        self.remaining -= chunk.len();
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left.is_none() && self.next >= self.all.len()
+        self.next >= self.all.len()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let rest = self.all.iter().skip(self.next).chain(&self.left);
-        SizeHint::with_exact(rest.map(|chunk| chunk.len() as u64).sum())
+        SizeHint::with_exact(self.remaining as u64)
     }
 }
 
@@ -256,7 +255,7 @@ mod tests {
     async fn small_chunks_are_coalesced_without_loss() {
         let sent = [10, 20, COALESCE_BYTES - 30, 1, 3 * COALESCE_BYTES, 5, COALESCE_BYTES, 7];
         let received = [COALESCE_BYTES, 1, 3 * COALESCE_BYTES, 5, COALESCE_BYTES, 7];
-        let whole = of_chunks(StatusCode::OK, JSON, sent.map(piece).to_vec()).into_body();
+        let whole = of_chunks(StatusCode::OK, JSON, sent.map(piece).map(Chunk::from).to_vec()).into_body();
         assert_eq!(whole.size_hint().exact().unwrap(), sent.iter().sum::<usize>() as u64);
         assert_eq!(lengths(whole).await, received);
         assert_eq!(lengths(stream(futures::stream::iter(sent.map(piece)))).await, received);

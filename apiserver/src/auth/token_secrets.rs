@@ -111,7 +111,7 @@ impl RootCas {
 }
 
 fn is_for_token(secret: &CachedObject) -> bool {
-    secret.fields.iter().any(|field| **field == *legacy::SECRET_TYPE)
+    secret.fields.contains(legacy::SECRET_TYPE)
 }
 
 /// A resource's cache and a read position in its events.

@@ -8,18 +8,19 @@ use std::{
 };
 
 use kontiki_api::{
+    object::Templates,
     registry::{self, Resource},
-    resources::{CUSTOM_RESOURCE_DEFINITIONS, ResourceKey},
+    resources::{CUSTOM_RESOURCE_DEFINITIONS, EVENTS, PODS, ResourceKey},
 };
 use kontiki_proto::{etcdserverpb as pb, mvccpb};
 use kontiki_store::{error::Error, kv::Kv};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
     notifications::{ChangeReceiver, Subscribers},
-    object::decode_object,
+    object::{CachedObject, decode_shared},
     pagination,
     resource::{ResourceCache, Update},
 };
@@ -39,6 +40,7 @@ pub struct Caches {
     revision: watch::Sender<i64>,
     subscribers: Subscribers,
     encryption: Encryption,
+    templates: Mutex<Templates>,
     /// The custom resources; each has a cache too.
     pub custom: CustomResources,
 }
@@ -127,6 +129,12 @@ impl Caches {
         Ok(())
     }
 
+    fn decode(&self, cache: &ResourceCache, key: &str, pair: &mvccpb::KeyValue) -> Result<CachedObject, String> {
+        // These kinds are numerous and nearly equal. The others stay in one buffer, which a response does not have to copy.
+        let templates = matches!(cache.resource.key, PODS | EVENTS).then_some(&self.templates);
+        decode_shared(&self.encryption, cache.resource, key, &pair.value, pair.mod_revision, templates, cache.get(key).as_deref())
+    }
+
     /// Converts a store event to an update, and finds the cache it applies to.
     fn update_of<'a>(&self, event: &'a mvccpb::Event) -> Option<(Arc<ResourceCache>, Update<'a>)> {
         let pair = event.kv.as_ref()?;
@@ -135,7 +143,7 @@ impl Caches {
         if event.r#type != mvccpb::event::EventType::Put as i32 {
             return Some((cache, Update::Delete(key)));
         }
-        match decode_object(&self.encryption, cache.resource, key, &pair.value, pair.mod_revision) {
+        match self.decode(&cache, key, pair) {
             Ok(object) => Some((cache, Update::Put(Arc::new(object)))),
             Err(why) => {
                 tracing::error!(key, error = why, "cannot read a stored object");
@@ -178,7 +186,7 @@ impl Caches {
             for pair in answer.kvs {
                 let Ok(key) = std::str::from_utf8(&pair.key) else { continue };
                 self.encryption.unlock(&pair.value).await;
-                match decode_object(&self.encryption, cache.resource, key, &pair.value, pair.mod_revision) {
+                match self.decode(cache, key, &pair) {
                     Ok(object) => objects.push(object),
                     Err(why) => {
                         tracing::error!(key, error = why, "cannot read a stored object");
@@ -237,6 +245,7 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
         revision: watch::channel(0).0,
         subscribers: Subscribers::default(),
         encryption,
+        templates: Mutex::default(),
         custom,
     });
     let feed = Arc::clone(&caches);

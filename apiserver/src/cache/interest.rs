@@ -70,7 +70,7 @@ impl Interest {
             Self::Namespace(prefix) => object.key.starts_with(prefix.as_str()),
             Self::Object(key) => *object.key == **key,
             Self::Field(index, value) => {
-                [new, old].into_iter().flatten().any(|state| state.fields.get(*index).is_some_and(|field| **field == **value))
+                [new, old].into_iter().flatten().any(|state| state.fields.get(*index) == Some(value.as_str()))
             }
             Self::Label(wanted) => fingerprints(change).contains(wanted),
         }

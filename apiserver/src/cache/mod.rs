@@ -5,11 +5,14 @@
 //! depends only on its own watchers, and a slow watcher costs a few bytes per event. A watcher that falls out of the window
 //! reads the store's history.
 //!
+//! Pods and Events are held in sections that replicas and versions share (`Encoded::split`).
+//!
 //! Invariant: an event is in the window if and only if the snapshot contains its effect, and
 //! [`Caches::revision`] is published after both.
 
 mod decoded;
 mod feed;
+mod fields;
 mod interest;
 mod labels;
 mod node_changes;

@@ -116,7 +116,7 @@ mod tests {
         for (revision, recorded) in [(5, start), (6, start + RETENTION)] {
             let stored = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n"}}).to_string().into();
             let pod = decode_object(&Encryption::default(), pods, "/registry/pods/a/p", &stored, revision).unwrap();
-            log.record(&Event { revision, change: Change::Put(Arc::new(pod), None) }, recorded);
+            log.record(&Event::new(revision, Change::Put(Arc::new(pod), None)), recorded);
         }
         let count =
             |log: &NodeChanges, node: &str, revision| Some(log.after(&Interest::Field(field, node.into()), revision)?.len());

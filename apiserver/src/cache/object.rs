@@ -9,7 +9,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use kontiki_api::{
     custom::strategy::Served,
-    object::{Encoded, Header},
+    object::{Encoded, Header, SectionName, Templates},
     protobuf::encode::{self as protobuf, Enveloped},
     registry::Resource,
     selector::{FieldSelector, LabelSelector},
@@ -17,7 +17,7 @@ use kontiki_api::{
 };
 use parking_lot::Mutex;
 
-use super::{policy_pod::PolicyPod, routing_node::RoutingNode, versions::Versions};
+use super::{fields::FieldValues, policy_pod::PolicyPod, routing_node::RoutingNode, versions::Versions};
 use crate::encryption::Encryption;
 
 /// A cache entry. There may be hundreds of thousands, so it avoids duplicating data held in its bytes or its key.
@@ -29,8 +29,7 @@ pub struct CachedObject {
     pub encoded: Encoded,
     /// The metadata that selectors match.
     pub header: Header,
-    /// Values of the kind's selectable fields, in the strategy's order.
-    pub fields: Box<[Box<str>]>,
+    pub fields: FieldValues,
     /// Revision of the object's last change.
     pub revision: i64,
     is_namespaced: bool,
@@ -54,7 +53,7 @@ struct Forms {
 }
 
 impl CachedObject {
-    fn new(key: Arc<str>, is_namespaced: bool, encoded: Encoded, header: Header, fields: Box<[Box<str>]>) -> Self {
+    fn new(key: Arc<str>, is_namespaced: bool, encoded: Encoded, header: Header, fields: FieldValues) -> Self {
         let (revision, served_as_stored) = (encoded.resource_version(), AtomicU32::new(0));
         Self { key, encoded, header, fields, revision, is_namespaced, served_as_stored, forms: OnceLock::new() }
     }
@@ -146,7 +145,7 @@ impl CachedObject {
     #[must_use]
     pub fn field(&self, resource: &Resource, path: &str) -> Option<&str> {
         let position = resource.stored().strategy.selectable_fields().iter().position(|field| *field == path)?;
-        self.fields.get(position).map(|value| &**value)
+        self.fields.get(position)
     }
 
     /// Matches a custom object against both selectors. Its selectable fields change with its CRD, so they are extracted on
@@ -198,10 +197,42 @@ pub fn decode_object(
     stored: &Bytes,
     revision: i64,
 ) -> Result<CachedObject, String> {
+    decode_shared(encryption, resource, key, stored, revision, None, None)
+}
+
+/// Like [`decode_object`]. Splits the object if there are `templates`, and reuses what is unchanged in its `previous` version.
+pub(super) fn decode_shared(
+    encryption: &Encryption,
+    resource: &Resource,
+    key: &str,
+    stored: &Bytes,
+    revision: i64,
+    templates: Option<&Mutex<Templates>>,
+    previous: Option<&CachedObject>,
+) -> Result<CachedObject, String> {
     let opened = encryption.open(resource, key, stored)?;
-    let encoded = Encoded::from_stored(&opened.value, revision).map_err(|error| error.to_string())?;
-    let strategy = resource.strategy;
-    let (header, parts) = Header::decode(&encoded.line(), strategy.selected_parts()).map_err(|error| error.to_string())?;
-    let fields = strategy.selectable_fields().iter().map(|path| strategy.field_value(&parts, path).into_boxed_str()).collect();
-    Ok(CachedObject::new(key.into(), resource.key.namespaced, encoded, header, fields))
+    let whole = Encoded::from_stored(&opened.value, revision).map_err(|error| error.to_string())?;
+    let split = templates.and_then(|templates| whole.split(&mut templates.lock(), previous.map(|previous| &previous.encoded)));
+    let (encoded, strategy) = (split.unwrap_or(whole), resource.strategy);
+    let same_spec = previous.filter(|previous| encoded.shares(&previous.encoded, SectionName::Spec));
+    let json = match same_spec {
+        Some(_) => encoded.json_of(&[SectionName::Metadata, SectionName::Status]),
+        None => encoded.json_of(&[SectionName::Metadata, SectionName::Spec, SectionName::Status]),
+    };
+    let (header, parts) = Header::decode(&json, strategy.selected_parts()).map_err(|error| error.to_string())?;
+    let values = strategy.selectable_fields().iter().enumerate().map(|(position, path)| match same_spec {
+        Some(previous) if path.starts_with("spec.") => previous.fields.get(position).unwrap_or_default().to_owned(),
+        _ => strategy.field_value(&parts, path),
+    });
+    let fields = FieldValues::new(&values.collect::<Vec<_>>());
+    // The indexes keep the key of the first version.
+    let key = previous.map_or_else(|| Arc::from(key), |previous| Arc::clone(&previous.key));
+    let object = CachedObject::new(key, resource.key.namespaced, encoded, header, fields);
+    if let Some(previous) = previous
+        && let Some(projection) = previous.forms.get().and_then(|forms| forms.policy_pod.get())
+        && PolicyPod::is_unchanged(&object.encoded, &previous.encoded)
+    {
+        object.forms().policy_pod.get_or_init(|| projection.clone());
+    }
+    Ok(object)
 }

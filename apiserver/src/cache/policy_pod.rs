@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_api::object::{Encoded, Parts, items, stored_bytes, text};
+use kontiki_api::object::{Encoded, Parts, SectionName, items, stored_bytes, text};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::CachedObject;
 
-const FIELDS: &[&str] =
-    &["spec.nodeName", "spec.hostNetwork", "spec.containers.ports", "spec.initContainers.ports", "status.phase", "status.podIPs"];
+const SPEC: &[&str] = &["spec.nodeName", "spec.hostNetwork", "spec.containers.ports", "spec.initContainers.ports"];
+const STATUS: &[&str] = &["status.phase", "status.podIPs"];
 
 /// A pod's name, labels, node, addresses and named ports.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub struct PolicyPod {
 
 impl PolicyPod {
     pub(super) fn of(object: &CachedObject) -> Option<Self> {
-        let pod = object.encoded.parts(Parts::Only(&[FIELDS]));
+        let pod = object.encoded.parts(Parts::Only(&[SPEC, STATUS]));
         let ports: Vec<Value> = items(&pod, "/spec/containers")
             .chain(items(&pod, "/spec/initContainers"))
             .flat_map(|container| items(container, "/ports"))
@@ -58,6 +58,12 @@ impl PolicyPod {
             has_address: !addresses.is_empty(),
             ports: ports.iter().map(|port| (text(port, "/protocol").to_owned(), text(port, "/name").to_owned())).collect(),
         })
+    }
+
+    /// Whether two versions of a pod are known to have the same projection.
+    pub(super) fn is_unchanged(new: &Encoded, old: &Encoded) -> bool {
+        let status = |pod: &Encoded| pod.parts(Parts::Only(&[STATUS]));
+        new.shares(old, SectionName::Metadata) && new.shares(old, SectionName::Spec) && status(new) == status(old)
     }
 
     /// Equal for equal projections, on every server.

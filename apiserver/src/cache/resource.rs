@@ -3,10 +3,11 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Bound,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Instant,
 };
 
+use bytes::Bytes;
 use kontiki_api::registry::Resource;
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
@@ -50,9 +51,22 @@ impl Change {
 pub struct Event {
     pub revision: i64,
     pub change: Change,
+    json: OnceLock<Bytes>,
 }
 
 impl Event {
+    #[must_use]
+    pub fn new(revision: i64, change: Change) -> Self {
+        Self { revision, change, json: OnceLock::new() }
+    }
+
+    /// The JSON of the written object, joined from its sections once for all watchers. `None` if `object` is any other.
+    #[must_use]
+    pub fn json_of(&self, object: &CachedObject) -> Option<&Bytes> {
+        let is_written = matches!(&self.change, Change::Put(written, _) if std::ptr::eq(Arc::as_ptr(written), object));
+        is_written.then(|| self.json.get_or_init(|| object.encoded.bytes()))
+    }
+
     fn weight(&self) -> usize {
         match &self.change {
             Change::Put(object, _) | Change::Delete(object) => object.encoded.len(),
@@ -246,7 +260,7 @@ impl ResourceCache {
                 Update::Put(object) => {
                     state.unreadable.remove(&object.key);
                     let before = state.objects.insert(&object);
-                    self.push(&mut state, Event { revision, change: Change::Put(object, before) });
+                    self.push(&mut state, Event::new(revision, Change::Put(object, before)));
                 }
                 // Hide the previous state too. No event can represent this, so watches fall back to the store's history and fail
                 // there.
@@ -258,7 +272,7 @@ impl ResourceCache {
                 Update::Delete(key) => {
                     state.unreadable.remove(key);
                     if let Some(before) = state.objects.remove(key) {
-                        self.push(&mut state, Event { revision, change: Change::Delete(before) });
+                        self.push(&mut state, Event::new(revision, Change::Delete(before)));
                     }
                 }
             }

@@ -44,10 +44,10 @@ impl Index {
             return;
         }
         if let Some(before) = before {
-            self.entries.remove(&(Arc::from(&**before), Arc::clone(key)));
+            self.entries.remove(&(Arc::from(before), Arc::clone(key)));
         }
         if let Some(now) = now {
-            self.entries.insert((Arc::from(&**now), Arc::clone(key)));
+            self.entries.insert((Arc::from(now), Arc::clone(key)));
         }
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 use kontiki_api::{
-    object::{Encoded, list_chunks, meta},
+    object::{Chunk, Encoded, list_chunks, meta},
     protobuf::encode::{self as protobuf, Enveloped},
     registry::Resource,
     status::Status,
@@ -169,7 +169,11 @@ pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: Incl
     if accepted.encoding == Encoding::Protobuf
         && let Some(parts) = protobuf_pieces(resource, page, &accepted.form, &metadata)
     {
-        return Ok(response::of_chunks(StatusCode::OK, accepted.encoding.media_type(), parts));
+        return Ok(response::of_chunks(
+            StatusCode::OK,
+            accepted.encoding.media_type(),
+            parts.into_iter().map(Chunk::from).collect(),
+        ));
     }
     let objects = page.objects.iter().map(|object| &object.encoded);
     let parts = match &accepted.form {
@@ -189,14 +193,14 @@ pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: Incl
         }
     };
     if accepted.pretty || accepted.encoding == Encoding::Yaml {
-        let list = serde_json::from_slice(&parts.concat()).map_err(|error| Status::internal_error(error.to_string()))?;
+        let list = serde_json::from_slice(&Chunk::join(&parts)).map_err(|error| Status::internal_error(error.to_string()))?;
         return value_in(StatusCode::OK, &list, accepted);
     }
     // Also the fallback when protobuf was requested but is unavailable.
     Ok(response::of_chunks(StatusCode::OK, Encoding::Json.media_type(), parts))
 }
 
-fn json_pieces(resource: &Resource, page: &Page) -> Vec<Bytes> {
+fn json_pieces(resource: &Resource, page: &Page) -> Vec<Chunk> {
     let token = page.continue_token.as_str();
     let (version, kind) = (resource.key.api_version(), resource.list_kind());
     let chunks = list_chunks(

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kontiki_api::object::list_chunks;
+use kontiki_api::object::{Chunk, list_chunks};
 
 use super::scope::{Objects, Scope};
 use crate::cache::PolicyPod;
@@ -45,7 +45,7 @@ impl View {
     }
 
     /// Encodes the view as a PodList.
-    pub fn list(&self) -> Vec<Bytes> {
+    pub fn list(&self) -> Vec<Chunk> {
         list_chunks("v1", "PodList", false, self.version(), None, None, self.pods.values().map(|pod| &pod.encoded)).collect()
     }
 
@@ -61,7 +61,7 @@ impl View {
                 _ => continue,
             };
             events.extend_from_slice(format!(r#"{{"type":"{event_type}","object":"#).as_bytes());
-            events.extend_from_slice(&pod.encoded.with_resource_version(self.version()).bytes());
+            pod.encoded.with_resource_version(self.version()).write_to(&mut events);
             events.extend_from_slice(b"}\n");
         }
         events.into()

@@ -20,6 +20,7 @@ use flate2::{
 use http::{HeaderValue, Response, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body as _, Frame};
+use kontiki_api::object::Chunk;
 use parking_lot::{Mutex, RwLock};
 
 use super::{Body, BodyError};
@@ -31,12 +32,10 @@ pub(super) const BYTES_MIN: u64 = 128 * 1024;
 const PIECE_BYTES: usize = 16 * 1024;
 /// The gzip header: deflate, no file name or timestamp, fastest compression, unknown OS.
 const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 255];
-/// Chunks up to this size are compared by content, larger ones by address.
-const SHORT_BYTES: usize = 32;
 
 /// The uncompressed chunks of a response. The first chunk is unique to the response; the rest may be shared with other responses.
 #[derive(Clone)]
-pub struct Plain(pub(super) Arc<Vec<Bytes>>);
+pub struct Plain(pub(super) Arc<Vec<Chunk>>);
 
 /// Compresses the response if the client accepts gzip and the body is large enough.
 #[must_use]
@@ -91,8 +90,8 @@ fn alone(body: Body) -> Body {
 }
 
 /// Compresses the first chunk separately, and shares the rest with concurrent responses.
-fn joined(chunks: Arc<Vec<Bytes>>) -> Body {
-    let first = chunks.first().cloned().unwrap_or_default();
+fn joined(chunks: Arc<Vec<Chunk>>) -> Body {
+    let first = Chunk::join(chunks.get(..1).unwrap_or_default());
     let rest = Rest::join(chunks);
     let compressed = futures::stream::try_unfold(Some(0), move |number| {
         let (first, rest) = (first.clone(), rest.clone());
@@ -135,7 +134,7 @@ fn end(first: &[u8], rest: &Crc) -> [u8; 8] {
 /// Shared compression state for every chunk except the first. Each chunk is compressed lazily by the first response that needs
 /// it.
 struct Rest {
-    chunks: Arc<Vec<Bytes>>,
+    chunks: Arc<Vec<Chunk>>,
     made: RwLock<Made>,
     maker: tokio::sync::Mutex<Compressor>,
 }
@@ -164,9 +163,9 @@ static IN_PROGRESS: LazyLock<InProgress> = LazyLock::new(InProgress::default);
 
 impl Rest {
     /// Joins the compression in progress for the same chunks, or starts a new one.
-    fn join(chunks: Arc<Vec<Bytes>>) -> Arc<Self> {
+    fn join(chunks: Arc<Vec<Chunk>>) -> Arc<Self> {
         let mut hasher = IN_PROGRESS.hasher.build_hasher();
-        chunks.iter().skip(1).for_each(|chunk| identity(chunk).hash(&mut hasher));
+        chunks.iter().skip(1).for_each(|chunk| chunk.identity().hash(&mut hasher));
         let hash = hasher.finish();
         let mut all = IN_PROGRESS.all.lock();
         if let Some(rest) = all.get(&hash).and_then(Weak::upgrade).filter(|rest| rest.is_of(&chunks)) {
@@ -188,8 +187,8 @@ impl Rest {
 
     /// Whether `chunks` matches these chunks, ignoring the first. Comparing addresses is safe because both sets of buffers are
     /// still allocated.
-    fn is_of(&self, chunks: &[Bytes]) -> bool {
-        let same = |(one, other): (&Bytes, &Bytes)| identity(one) == identity(other);
+    fn is_of(&self, chunks: &[Chunk]) -> bool {
+        let same = |(one, other): (&Chunk, &Chunk)| one.identity() == other.identity();
         self.chunks.len() == chunks.len() && self.chunks.iter().zip(chunks).skip(1).all(same)
     }
 
@@ -211,12 +210,6 @@ impl Rest {
     }
 }
 
-/// Returns a chunk's comparison key: its content if it is short, otherwise its address. The key is valid only while the chunk is
-/// allocated.
-fn identity(chunk: &Bytes) -> (usize, usize, &[u8]) {
-    if chunk.len() <= SHORT_BYTES { (chunk.len(), 0, chunk) } else { (chunk.len(), chunk.as_ptr().addr(), &[]) }
-}
-
 impl Made {
     fn piece(&self, number: usize) -> Option<(Bytes, Option<Arc<Crc>>)> {
         let chunk = self.chunks.get(number)?.clone();
@@ -226,15 +219,15 @@ impl Made {
 
 impl Compressor {
     /// Produces the next compressed chunk. The last one comes with the overall checksum.
-    fn make(&mut self, chunks: &[Bytes]) -> std::io::Result<(Bytes, Option<Arc<Crc>>)> {
+    fn make(&mut self, chunks: &[Chunk]) -> std::io::Result<(Bytes, Option<Arc<Crc>>)> {
         while self.encoder.get_ref().len() < PIECE_BYTES {
-            let Some(chunk) = chunks.get(self.next) else {
+            let Some(chunk) = chunks.get(self.next..=self.next).map(Chunk::join) else {
                 self.encoder.try_finish()?;
                 return Ok((std::mem::take(self.encoder.get_mut()).into(), Some(Arc::new(std::mem::take(&mut self.sum)))));
             };
             self.next += 1;
-            self.sum.update(chunk);
-            self.encoder.write_all(chunk)?;
+            self.sum.update(&chunk);
+            self.encoder.write_all(&chunk)?;
         }
         Ok((std::mem::take(self.encoder.get_mut()).into(), None))
     }
@@ -248,12 +241,12 @@ mod tests {
     use super::*;
 
     /// The chunks of a list at `version`. Object buffers are shared, as they are with the cache.
-    fn list(version: usize, objects: &[Bytes]) -> Arc<Vec<Bytes>> {
+    fn list(version: usize, objects: &[Bytes]) -> Arc<Vec<Chunk>> {
         let between = |object: &Bytes| [Bytes::from_static(b",{"), object.clone()];
-        let mut chunks = vec![format!("{{\"version\":{version},\"items\":[").into()];
+        let mut chunks: Vec<Bytes> = vec![format!("{{\"version\":{version},\"items\":[").into()];
         chunks.extend(objects.iter().flat_map(between));
         chunks.push(b"]}".to_vec().into());
-        Arc::new(chunks)
+        Arc::new(chunks.into_iter().map(Chunk::from).collect())
     }
 
     async fn unpacked(body: Body) -> Vec<u8> {
@@ -279,7 +272,7 @@ mod tests {
             for list in &lists {
                 // Two concurrent readers reuse each other's compressed chunks.
                 let (one, other) = tokio::join!(unpacked(joined(list.clone())), unpacked(joined(list.clone())));
-                assert_eq!(one, list.concat());
+                assert_eq!(one, Chunk::join(list));
                 assert_eq!(other, one);
             }
             if let Some(object) = objects.last_mut() {
@@ -299,6 +292,6 @@ mod tests {
         assert!(gone.frame().await.unwrap().is_ok());
         let stays = joined(list.clone());
         drop(gone);
-        assert_eq!(unpacked(stays).await, list.concat());
+        assert_eq!(unpacked(stays).await, Chunk::join(&list));
     }
 }

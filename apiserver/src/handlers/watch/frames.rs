@@ -94,6 +94,18 @@ impl Frames {
         self.object(event_type, Source::Cached(object));
     }
 
+    /// Like [`Self::state`], for an event that many watchers receive.
+    pub(super) fn shared_state(&mut self, event_type: &str, event: &Event, object: &CachedObject) {
+        if self.accepted.is_plain()
+            && self.resource.conversion.is_none()
+            && let Some(json) = event.json_of(object)
+        {
+            self.resource_version = object.revision;
+            return self.write(event_type, json, Encoding::Json);
+        }
+        self.state(event_type, object);
+    }
+
     /// Writes a `DELETED` event: the object's last state, with the resourceVersion of the deletion.
     pub(super) fn deletion(&mut self, event: &Event, object: &CachedObject) {
         self.object("DELETED", Source::Own(&object.encoded.with_resource_version(event.revision)));

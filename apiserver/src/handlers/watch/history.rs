@@ -122,7 +122,7 @@ impl Watch {
             self.storage.encryption.unlock(&pair.value).await;
         }
         match self.decode(event) {
-            Ok(Some(event)) => self.write_event(&event).await,
+            Ok(Some(event)) => self.write_event(&event, 1).await,
             Ok(None) => Ok(()),
             Err(why) => self.end_with(&Status::internal_error(why)).await,
         }
@@ -144,6 +144,6 @@ impl Watch {
         } else {
             before.map(Change::Delete)
         };
-        Ok(change.map(|change| Event { revision: pair.mod_revision, change }))
+        Ok(change.map(|change| Event::new(pair.mod_revision, change)))
     }
 }

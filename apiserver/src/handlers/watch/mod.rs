@@ -43,6 +43,10 @@ const LAST_BOOKMARK: Duration = Duration::from_secs(2);
 /// How long a watch stays open after its CRD is changed or deleted, to deliver pending events such as its objects' deletions.
 const LAST_EVENTS: Duration = Duration::from_secs(1);
 
+/// From this number of watchers with one scope, an event keeps its JSON for all of them. That costs memory while it is in the
+/// window.
+const SHARING_WATCHERS_MIN: usize = 4;
+
 /// Signals the end of the watch: client disconnect, timeout or compacted history.
 struct Ended;
 
@@ -239,8 +243,9 @@ impl Watch {
                     break;
                 }
                 self.frames.expect(events.len());
+                let watcher_count = subscription.watcher_count();
                 for event in &events {
-                    self.write_event(event).await?;
+                    self.write_event(event, watcher_count).await?;
                 }
                 self.send().await?;
                 let now = Instant::now();
@@ -248,7 +253,7 @@ impl Watch {
                 if now >= self.deadline {
                     return Err(Ended);
                 }
-                rested = now + watch_batch_delay(subscription.watcher_count());
+                rested = now + watch_batch_delay(watcher_count);
             }
             self.reached = self.reached.max(complete);
             let now = Instant::now();
@@ -290,7 +295,7 @@ impl Watch {
         self.deadline.checked_sub(LAST_BOOKMARK).unwrap_or(self.deadline)
     }
 
-    async fn write_event(&mut self, event: &Event) -> Result<(), Ended> {
+    async fn write_event(&mut self, event: &Event, watcher_count: usize) -> Result<(), Ended> {
         // Events at `reached` are not skipped, because one revision may change several objects.
         if event.revision <= self.known || event.revision < self.reached {
             return Ok(());
@@ -315,6 +320,7 @@ impl Watch {
         let object = self.view(served.as_ref().unwrap_or(object));
         match event_type {
             "DELETED" => self.frames.deletion(event, object),
+            _ if watcher_count >= SHARING_WATCHERS_MIN => self.frames.shared_state(event_type, event, object),
             _ => self.frames.state(event_type, object),
         }
         self.send_if_full().await

@@ -8,7 +8,13 @@ use serde::{Serialize, de::IgnoredAny};
 use serde_json::{Map, Serializer, Value};
 use thiserror::Error;
 
-use super::{Parts, Section, SectionName, Templates, depth::Depth, meta, sections::Sections, split::split};
+use super::{
+    Chunk, Parts, Section, SectionName, Templates,
+    depth::Depth,
+    meta,
+    sections::{Portion, Sections},
+    split::split,
+};
 use crate::status::Status;
 
 const KIND: &[u8] = b"{\"kind\":\"";
@@ -35,9 +41,9 @@ pub enum ObjectError {
 /// resource version with a single copy.
 #[derive(Clone, Debug)]
 pub struct Encoded {
-    json: Json,
+    pub(super) json: Json,
     /// Offset of `"metadata"`.
-    metadata: u32,
+    pub(super) metadata: u32,
     /// Offset of the resource version, which is `digits` bytes long.
     version: u32,
     digits: u8,
@@ -45,7 +51,7 @@ pub struct Encoded {
 }
 
 #[derive(Clone, Debug)]
-enum Json {
+pub(super) enum Json {
     /// With a trailing newline for terminal output.
     Whole(Bytes),
     Split(Arc<Sections>),
@@ -229,7 +235,7 @@ impl Encoded {
             Json::Whole(line) => line.clone(),
             Json::Split(sections) => {
                 let mut line = Vec::with_capacity(self.len() + 1);
-                sections.write(&mut line, self.resource_version, wanted);
+                sections.write(&mut line, self.resource_version, Portion::From(0), wanted);
                 line.push(b'\n');
                 line.into()
             }
@@ -240,7 +246,7 @@ impl Encoded {
     pub fn write_to(&self, out: &mut Vec<u8>) {
         match &self.json {
             Json::Whole(line) => out.extend_from_slice(&line[..self.len()]),
-            Json::Split(sections) => sections.write(out, self.resource_version, &SectionName::ALL),
+            Json::Split(sections) => sections.write(out, self.resource_version, Portion::From(0), &SectionName::ALL),
         }
     }
 
@@ -250,23 +256,12 @@ impl Encoded {
         self.json_of(&SectionName::ALL)
     }
 
-    fn slice_from(&self, start: usize) -> Bytes {
-        match &self.json {
-            Json::Whole(line) => line.slice(start..self.len()),
-            Json::Split(_) => self.line().slice(start..self.len()),
-        }
-    }
-
     /// The object without the trailing newline, as embedded in a watch event.
     #[must_use]
     pub fn bytes(&self) -> Bytes {
-        self.slice_from(0)
-    }
-
-    /// The object as a LIST item, without kind, apiVersion and the opening `{`.
-    #[must_use]
-    pub fn item_tail(&self) -> Bytes {
-        self.slice_from(self.metadata as usize)
+        let mut bytes = self.line();
+        bytes.truncate(self.len());
+        bytes
     }
 
     /// The stored form, without the resource version.
@@ -322,9 +317,9 @@ impl Encoded {
     /// The raw JSON of `metadata`.
     #[must_use]
     pub fn metadata(&self) -> Bytes {
+        let Json::Whole(line) = &self.json else { return Chunk::join(&[Chunk::metadata(self)]) };
         // Exclude the leading comma and the opening brace of `METADATA`.
         let start = self.metadata as usize + METADATA.len() - 2;
-        let line = self.json_of(&[SectionName::Metadata, SectionName::ManagedFields]);
         let mut values = serde_json::Deserializer::from_slice(&line[start..]).into_iter::<IgnoredAny>();
         match values.next() {
             Some(Ok(_)) => line.slice(start..start + values.byte_offset()),
@@ -380,40 +375,6 @@ fn is_plain(text: &str) -> bool {
     text.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\')
 }
 
-/// Returns a LIST response body as chunks that share the cached bytes.
-///
-/// `continue_` and `remaining` go into the list metadata if they are set. `with_kind` keeps kind and apiVersion in each item, as
-/// custom resources require.
-pub fn list_chunks<'a>(
-    api_version: &str,
-    list_kind: &str,
-    with_kind: bool,
-    resource_version: i64,
-    continue_: Option<&str>,
-    remaining: Option<i64>,
-    items: impl Iterator<Item = &'a Encoded>,
-) -> impl Iterator<Item = Bytes> {
-    let mut metadata = Map::new();
-    metadata.insert("resourceVersion".into(), resource_version.to_string().into());
-    if let Some(token) = continue_ {
-        metadata.insert("continue".into(), token.into());
-    }
-    if let Some(count) = remaining {
-        metadata.insert("remainingItemCount".into(), count.into());
-    }
-    let head = format!(
-        "{{\"kind\":{},\"apiVersion\":{},\"metadata\":{},\"items\":[",
-        Value::from(list_kind),
-        Value::from(api_version),
-        Value::Object(metadata)
-    );
-    let items = items.enumerate().flat_map(move |(index, item)| {
-        let open: &[u8] = if index == 0 { b"{" } else { b",{" };
-        [Bytes::from_static(open), if with_kind { item.slice_from(1) } else { item.item_tail() }]
-    });
-    std::iter::once(Bytes::from(head)).chain(items).chain(std::iter::once(Bytes::from_static(b"]}\n")))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -449,7 +410,8 @@ mod tests {
             assert_eq!(deleted.line(), again.line());
             assert!(deleted.is_stored_as(&encoded.stored()) && !deleted.is_stored_as(&encoded.bytes()));
             assert_eq!(serde_json::from_slice::<Value>(&again.metadata()).unwrap(), expected["metadata"]);
-            let item: Value = serde_json::from_slice(&[b"{", &again.item_tail()[..]].concat()).unwrap();
+            let item: Value =
+                serde_json::from_slice(&Chunk::join(&[Chunk::text("{"), Chunk::object(&again, again.metadata)])).unwrap();
             expected.as_object_mut().unwrap().retain(|name, _| name != "kind" && name != "apiVersion");
             assert_eq!(item, expected);
         }
@@ -468,17 +430,5 @@ mod tests {
         }
         assert!(Encoded::from_stored(b"[]", 1).is_err());
         assert!(Encoded::from_stored(b"k8s\0", 1).is_err());
-    }
-
-    #[test]
-    fn list_chunks_form_a_valid_json_list() {
-        let pods = [Encoded::from_value(&pod(), 1).unwrap(), Encoded::from_value(&pod(), 2).unwrap()];
-        for count in 0..=2 {
-            let body = list_chunks("v1", "PodList", count == 1, 9, Some("token"), Some(4), pods[..count].iter());
-            let list: Value = serde_json::from_slice(&body.collect::<Vec<_>>().concat()).unwrap();
-            assert_eq!(list["items"].as_array().unwrap().len(), count);
-            assert!(list["items"].as_array().unwrap().iter().all(|item| item.get("kind").is_some() == (count == 1)));
-            assert_eq!(list["metadata"], json!({"resourceVersion": "9", "continue": "token", "remainingItemCount": 4}));
-        }
     }
 }

@@ -7,6 +7,7 @@
 //! Invariant: canonical bytes begin with kind, apiVersion and metadata and contain no resource version. The resource version is
 //! the store's revision and is spliced in when an object is read from the store.
 
+mod chunk;
 mod conditions;
 mod depth;
 mod encoded;
@@ -21,8 +22,9 @@ mod split;
 mod validate;
 
 pub use crate::pointer::{Pointer, field, items, items_mut, keep, text};
+pub use chunk::{Chunk, list_chunks};
 pub use conditions::{condition, set_condition};
-pub use encoded::{Encoded, ObjectError, is_of_version, list_chunks, readable_bytes, stored_bytes};
+pub use encoded::{Encoded, ObjectError, is_of_version, readable_bytes, stored_bytes};
 pub use generate::generate_name;
 pub use handoff::{Handoff, SharedObject};
 pub use header::{Header, Labels};

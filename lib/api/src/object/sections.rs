@@ -64,6 +64,12 @@ impl Section {
         self.template.json(&self.strings)
     }
 
+    /// Size of the JSON without the resource version and nested sections.
+    fn size(&self) -> usize {
+        let length_bytes = self.template.slots.iter().filter(|(_, slot)| *slot == Slot::Text).count();
+        self.template.text.len() + self.strings.len() - length_bytes
+    }
+
     /// A view of the template, decoded once for all objects that share it. The type `T` identifies the view. It lives as long as
     /// the template, so it should be small.
     ///
@@ -83,12 +89,13 @@ impl Section {
 impl Template {
     fn json(&self, strings: &[u8]) -> Vec<u8> {
         let mut json = Vec::with_capacity(self.text.len() + strings.len() + 2);
-        self.write(&mut json, strings, "", &[None; 4]);
+        self.write(&mut json, 0, strings, "", &[None; 4]);
         json
     }
 
-    fn write(&self, out: &mut Vec<u8>, mut strings: &[u8], version: &str, nested: &[Option<&Section>; 4]) {
-        let mut written = 0;
+    /// `start` is before the first slot.
+    fn write(&self, out: &mut Vec<u8>, start: usize, mut strings: &[u8], version: &str, nested: &[Option<&Section>; 4]) {
+        let mut written = start;
         for &(offset, slot) in &self.slots {
             out.extend_from_slice(&self.text[written..offset]);
             written = offset;
@@ -101,7 +108,7 @@ impl Template {
                 }
                 Slot::ResourceVersion => out.extend_from_slice(version.as_bytes()),
                 Slot::Section(name) => match nested[name as usize] {
-                    Some(section) => section.template.write(out, &section.strings, version, nested),
+                    Some(section) => section.template.write(out, 0, &section.strings, version, nested),
                     None => out.extend_from_slice(name.empty()),
                 },
             }
@@ -121,10 +128,32 @@ pub(super) struct Sections {
     pub len: usize,
 }
 
+/// A range of an object's JSON.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Portion {
+    /// From an offset before the metadata to the end.
+    From(u32),
+    Metadata,
+}
+
 impl Sections {
-    /// Appends the object's JSON. Sections that are not `wanted` are empty.
-    pub fn write(&self, out: &mut Vec<u8>, resource_version: i64, wanted: &[SectionName]) {
+    /// Size without the digits of the resource version.
+    pub fn size(&self, portion: Portion) -> usize {
+        let [metadata, managed_fields, ..] = &self.named;
+        match portion {
+            Portion::From(start) => self.len - start as usize,
+            Portion::Metadata => metadata.iter().chain(managed_fields).map(Section::size).sum(),
+        }
+    }
+
+    /// Appends JSON. Sections that are not `wanted` are empty.
+    pub fn write(&self, out: &mut Vec<u8>, resource_version: i64, portion: Portion, wanted: &[SectionName]) {
         let nested = SectionName::ALL.map(|name| self.named[name as usize].as_ref().filter(|_| wanted.contains(&name)));
-        self.root.template.write(out, &self.root.strings, itoa::Buffer::new().format(resource_version), &nested);
+        let (section, start) = match (portion, nested[SectionName::Metadata as usize]) {
+            (Portion::From(start), _) => (&self.root, start as usize),
+            (Portion::Metadata, Some(metadata)) => (metadata, 0),
+            (Portion::Metadata, None) => return,
+        };
+        section.template.write(out, start, &section.strings, itoa::Buffer::new().format(resource_version), &nested);
     }
 }

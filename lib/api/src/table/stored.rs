@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 
 use super::{IncludeObject, column_definitions, row};
 use crate::{
-    object::{Encoded, Parts},
+    object::{Chunk, Encoded, Parts},
     registry::Resource,
     resources::PARTIAL_LIST,
 };
@@ -27,7 +27,7 @@ pub struct Row {
     /// The row's JSON up to the value of `object`, its last member.
     head: Bytes,
     /// The JSON of the object's metadata.
-    metadata: Bytes,
+    metadata: Chunk,
     rank: i64,
     /// Validity period, in Unix seconds.
     seconds: RangeInclusive<i64>,
@@ -60,7 +60,7 @@ impl Row {
         let written = serde_json::to_vec(&bare).unwrap_or_default();
         Self {
             head: Bytes::copy_from_slice(written.strip_suffix(b"null}").unwrap_or_default()),
-            metadata: item.metadata(),
+            metadata: Chunk::metadata(item),
             rank: strategy.row_rank(&object),
             seconds: now.as_second()..=now.as_second() + life,
             columns,
@@ -81,7 +81,7 @@ pub fn table_chunks<'a>(
     metadata: Map<String, Value>,
     rows: impl Iterator<Item = (&'a Encoded, Arc<Row>)>,
     include: IncludeObject,
-) -> Vec<Bytes> {
+) -> Vec<Chunk> {
     let mut rows: Vec<_> = rows.collect();
     rows.sort_by_key(|(_, row)| row.rank);
     let (metadata, columns, partial) = (Value::from(metadata), column_definitions(resource), partial_head(group_version));
@@ -89,14 +89,14 @@ pub fn table_chunks<'a>(
         r#"{{"kind":"Table","apiVersion":"{group_version}","metadata":{metadata},"columnDefinitions":{columns},"rows":["#
     );
     joined(head, rows, |chunks, (item, row)| {
-        chunks.push(row.head.clone());
+        chunks.push(row.head.clone().into());
         match include {
-            IncludeObject::None => chunks.push(Bytes::from_static(b"null")),
+            IncludeObject::None => chunks.push(Chunk::text("null")),
             IncludeObject::Metadata => {
-                chunks.extend(partial.iter().cloned().chain([row.metadata.clone(), Bytes::from_static(b"}")]));
+                chunks.extend(partial.iter().cloned().chain([row.metadata.clone(), Chunk::text("}")]));
             }
-            IncludeObject::Object if resource.conversion.is_none() => chunks.push(item.bytes()),
-            IncludeObject::Object => chunks.push(resource.to_served(item.value()).to_string().into()),
+            IncludeObject::Object if resource.conversion.is_none() => chunks.push(Chunk::object(item, 0)),
+            IncludeObject::Object => chunks.push(Bytes::from(resource.to_served(item.value()).to_string()).into()),
         }
     })
 }
@@ -106,38 +106,38 @@ pub fn partial_chunks<'a>(
     group_version: &str,
     metadata: Map<String, Value>,
     items: impl Iterator<Item = &'a Encoded>,
-) -> Vec<Bytes> {
+) -> Vec<Chunk> {
     let (metadata, partial) = (Value::from(metadata), partial_head(group_version));
     let head = format!(r#"{{"kind":"{PARTIAL_LIST}","apiVersion":"{group_version}","metadata":{metadata},"items":["#);
-    joined(head, items, |chunks, item| chunks.extend(partial.iter().cloned().chain([item.metadata()])))
+    joined(head, items, |chunks, item| chunks.extend(partial.iter().cloned().chain([Chunk::metadata(item)])))
 }
 
 /// Encodes a `PartialObjectMetadata` as JSON.
 #[must_use]
 pub fn partial_json(object: &Encoded, group_version: &str) -> Bytes {
     let [kind, version] = partial_head(group_version);
-    [&kind[..], &version, &object.metadata(), b"}"].concat().into()
+    Chunk::join(&[kind, version, Chunk::metadata(object), Chunk::text("}")])
 }
 
 /// Returns the JSON that precedes the metadata in a `PartialObjectMetadata`. The long chunk is shared by all responses, so that
 /// identical responses can be detected.
-fn partial_head(group_version: &str) -> [Bytes; 2] {
+fn partial_head(group_version: &str) -> [Chunk; 2] {
     const KIND: &str = r#"{"kind":"PartialObjectMetadata","apiVersion":""#;
-    [Bytes::from_static(KIND.as_bytes()), format!(r#"{group_version}","metadata":"#).into()]
+    [Chunk::text(KIND), Bytes::from(format!(r#"{group_version}","metadata":"#)).into()]
 }
 
 /// Builds a JSON object whose last member is an array of objects. `head` is everything before the first item. `write` omits each
 /// item's closing brace.
-fn joined<T>(head: String, items: impl IntoIterator<Item = T>, write: impl Fn(&mut Vec<Bytes>, T)) -> Vec<Bytes> {
-    let mut chunks = vec![Bytes::from(head)];
+fn joined<T>(head: String, items: impl IntoIterator<Item = T>, write: impl Fn(&mut Vec<Chunk>, T)) -> Vec<Chunk> {
+    let mut chunks = vec![Chunk::from(Bytes::from(head))];
     for item in items {
         write(&mut chunks, item);
-        chunks.push(Bytes::from_static(b"},"));
+        chunks.push(Chunk::text("},"));
     }
     if let [_, .., last] = &mut chunks[..] {
-        *last = Bytes::from_static(b"}");
+        *last = Chunk::text("}");
     }
-    chunks.push(Bytes::from_static(b"]}\n"));
+    chunks.push(Chunk::text("]}\n"));
     chunks
 }
 
@@ -162,7 +162,7 @@ mod tests {
                 .unwrap()
         };
         let (objects, now) = ([named("a", 9000), named("b", 1)], Timestamp::UNIX_EPOCH);
-        let read = |chunks: &[Bytes]| serde_json::from_slice::<Value>(&chunks.concat()).unwrap();
+        let read = |chunks: &[Chunk]| serde_json::from_slice::<Value>(&Chunk::join(chunks)).unwrap();
         for some in [&objects[..0], &objects] {
             let values: Vec<_> = some.iter().map(Encoded::value).collect();
             for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
@@ -173,7 +173,7 @@ mod tests {
             let expected: Value = values.iter().map(|value| partial_object_metadata(value, "v1")).collect();
             assert_eq!(read(&partial_chunks("v1", Map::new(), some.iter()))["items"], expected);
         }
-        assert_eq!(read(&[partial_json(&objects[0], "v1")]), partial_object_metadata(&objects[0].value(), "v1"));
+        assert_eq!(read(&[partial_json(&objects[0], "v1").into()]), partial_object_metadata(&objects[0].value(), "v1"));
     }
 
     fn pod_row(second: i64) -> Row {
