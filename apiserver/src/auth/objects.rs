@@ -1,12 +1,17 @@
 //! Read access to objects for authentication and admission.
 
 use async_trait::async_trait;
-use kontiki_api::{object::meta, registry, resources::ResourceKey, status::Status};
+use kontiki_api::{
+    object::{Encoded, Parts, meta},
+    registry,
+    resources::{NODES, PODS, ResourceKey},
+    status::Status,
+};
 use serde_json::Value;
 
 use crate::storage::{Guard, Outcome, Storage, keys};
 
-/// Object lookups from the watch cache or the store.
+/// Object lookups from the watch cache or the store. Pods and Nodes have only the fields that bound tokens depend on.
 #[async_trait]
 pub trait Objects: Send + Sync {
     /// Reads from this server's cache, which may be stale.
@@ -24,18 +29,23 @@ pub struct StoredObjects {
     pub storage: Storage,
 }
 
+fn decode(key: &ResourceKey, object: &Encoded) -> Value {
+    const BOUND: &[&str] = &["metadata.uid", "metadata.deletionTimestamp", "spec.nodeName", "spec.serviceAccountName"];
+    if matches!(*key, PODS | NODES) { object.parts(Parts::Only(&[BOUND])) } else { object.value() }
+}
+
 #[async_trait]
 impl Objects for StoredObjects {
     fn cached(&self, key: &ResourceKey, namespace: &str, name: &str) -> Option<Value> {
         let resource = registry::of(key)?;
         let cache = self.storage.caches.of(resource)?;
-        cache.get(&keys::object(resource, namespace, name)).map(|object| object.encoded.value())
+        cache.get(&keys::object(resource, namespace, name)).map(|object| decode(key, &object.encoded))
     }
 
     async fn fresh(&self, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
         let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
         match self.storage.get(resource, namespace, name).await {
-            Ok(object) => Ok(Some(object.encoded.value())),
+            Ok(object) => Ok(Some(decode(key, &object.encoded))),
             Err(status) if status.code == 404 => Ok(None),
             Err(status) => Err(status),
         }

@@ -66,6 +66,7 @@ fn advance(followed: &[Arc<ResourceCache>], windows: &mut [Window], authorizer: 
             }
             for event in events {
                 match &event.change {
+                    Change::Put(new, Some(old)) if Graph::is_unchanged(&new.encoded, &old.encoded) => {}
                     Change::Put(object, _) => set(Target::Shared(authorizer), cache, object, true),
                     Change::Delete(object) => set(Target::Shared(authorizer), cache, object, false),
                 }

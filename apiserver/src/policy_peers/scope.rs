@@ -188,7 +188,10 @@ impl Scope {
     /// Whether a change of a pod can change the scope itself.
     pub fn depends_on_pod(&self, resource: &Resource, change: &Change) -> bool {
         let (new, old) = change.states();
-        let [new, old] = [new, old].map(|pod| Some(pod.filter(|pod| self.is_own(resource, pod))?.policy_pod()?.digest()));
+        let [new, old] = [new, old].map(|pod| {
+            let pod = pod.filter(|pod| self.is_own(resource, pod))?;
+            (!pod.policy_pod()?.is_exempt).then_some(&pod.header.labels)
+        });
         new != old
     }
 

@@ -7,7 +7,7 @@ mod pod;
 
 use async_trait::async_trait;
 use kontiki_api::{
-    object::text,
+    object::{Parts, text},
     resources::{NODES, PODS},
     status::Status,
 };
@@ -18,6 +18,8 @@ use crate::auth::user;
 
 /// Namespace of the nodes' leases.
 const LEASES: &str = "kube-node-lease";
+/// The fields that the checks of an Eviction or a TokenRequest read from its pod.
+const BOUND_POD: Parts<'static> = Parts::Only(&[&["metadata.name", "metadata.uid", "spec.nodeName", "spec.volumes"]]);
 
 pub struct NodeRestriction;
 
@@ -37,9 +39,10 @@ impl Plugin for NodeRestriction {
             return Err(request.forbidden(format!("could not determine node from user {:?}", request.user.name)));
         }
         let pod = match bound_pod(request, object) {
-            Some(name) => lookup::find(&context.storage, &PODS, request.namespace, name).await?,
+            Some(name) => lookup::find_encoded(&context.storage, &PODS, request.namespace, name).await?,
             None => None,
         };
+        let pod = pod.map(|pod| pod.encoded.parts(BOUND_POD));
         let itself = match request.operation {
             Operation::Create if request.is(&PODS) => lookup::find(&context.storage, &NODES, "", node).await?,
             _ => None,

@@ -3,9 +3,12 @@
 //! A pod is added once it is bound to a node. It links the node to its ServiceAccount, Secrets, ConfigMaps and claims; a claim
 //! links to its volume, and a volume to the Secrets needed to mount it.
 
-use std::collections::{HashMap, HashSet};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
-use kontiki_api::object::Parts;
+use kontiki_api::object::{Encoded, Parts, SectionName};
 use serde_json::Value;
 
 use super::references;
@@ -27,11 +30,22 @@ pub enum Kind {
 /// An object's kind, namespace (empty if cluster-scoped) and name.
 pub(super) type Vertex = (Kind, String, String);
 
+/// A [`Vertex`] in one shared allocation. The graph holds several for each pod.
+type Key = (Kind, Arc<str>);
+
+fn key(kind: Kind, namespace: &str, name: &str) -> Key {
+    (kind, [namespace, name].join("\0").into())
+}
+
+/// The view of a pod's status that the graph reads.
+#[derive(PartialEq)]
+struct ClaimStatuses(Value);
+
 /// An object assigned to a node, with the objects it references.
 #[derive(Debug)]
 struct Source {
     node: String,
-    targets: Vec<Vertex>,
+    targets: Box<[Key]>,
 }
 
 #[derive(Debug, Default)]
@@ -44,9 +58,9 @@ struct Volume {
 #[derive(Debug, Default)]
 pub struct Graph {
     /// Pods, VolumeAttachments and ResourceSlices.
-    sources: HashMap<Vertex, Source>,
+    sources: HashMap<Key, Source>,
     /// Per node, the number of sources that reference each object.
-    reached: HashMap<String, HashMap<Vertex, u32>>,
+    reached: HashMap<String, HashMap<Key, u32>>,
     volumes: HashMap<String, Volume>,
     /// Names of the PersistentVolumes that reference each Secret.
     by_secret: HashMap<(String, String), HashSet<String>>,
@@ -62,6 +76,17 @@ impl Graph {
         "status.extendedResourceClaimStatus",
     ]]);
 
+    /// Whether two versions of an object are known to be equal in [`Self::PARTS`].
+    #[must_use]
+    pub fn is_unchanged(new: &Encoded, old: &Encoded) -> bool {
+        const CLAIMS: Parts<'static> = Parts::Only(&[&["resourceClaimStatuses", "extendedResourceClaimStatus"]]);
+        let claims = |pod: &Encoded| {
+            pod.section(SectionName::Status)
+                .map(|status| status.view(|json| ClaimStatuses(CLAIMS.decode(json).unwrap_or_default())))
+        };
+        new.shares(old, SectionName::Metadata) && new.shares(old, SectionName::Spec) && claims(new) == claims(old)
+    }
+
     /// Applies a change to a Pod, PersistentVolume, VolumeAttachment or ResourceSlice; `None` means deleted.
     pub fn set(&mut self, plural: &str, namespace: &str, name: &str, object: Option<&Value>) {
         let kind = match plural {
@@ -71,7 +96,7 @@ impl Graph {
             "persistentvolumes" => return self.set_volume(name, object),
             _ => return,
         };
-        let vertex: Vertex = (kind, namespace.to_owned(), name.to_owned());
+        let vertex = key(kind, namespace, name);
         self.remove(&vertex);
         let Some(object) = object else { return };
         let node = references::text(object, "/spec/nodeName");
@@ -80,16 +105,17 @@ impl Graph {
         }
         let mut targets = vec![vertex.clone()];
         if kind == Kind::Pod {
-            targets.extend(references::of_pod(namespace, object));
+            targets
+                .extend(references::of_pod(namespace, object).iter().map(|(kind, namespace, name)| key(*kind, namespace, name)));
         }
         let reached = self.reached.entry(node.to_owned()).or_default();
         for target in &targets {
             *reached.entry(target.clone()).or_default() += 1;
         }
-        self.sources.insert(vertex, Source { node: node.to_owned(), targets });
+        self.sources.insert(vertex, Source { node: node.to_owned(), targets: targets.into() });
     }
 
-    fn remove(&mut self, vertex: &Vertex) {
+    fn remove(&mut self, vertex: &Key) {
         let Some(source) = self.sources.remove(vertex) else { return };
         let Some(reached) = self.reached.get_mut(&source.node) else { return };
         for target in &source.targets {
@@ -127,13 +153,13 @@ impl Graph {
     #[must_use]
     pub fn leads_to(&self, node: &str, kind: Kind, namespace: &str, name: &str) -> bool {
         let Some(reached) = self.reached.get(node) else { return false };
-        if reached.contains_key(&(kind, namespace.to_owned(), name.to_owned())) {
+        if reached.contains_key(&key(kind, namespace, name)) {
             return true;
         }
         let mounts = |volume: &str| {
             self.volumes.get(volume).is_some_and(|volume| {
-                let (namespace, name) = volume.claim.clone();
-                reached.contains_key(&(Kind::PersistentVolumeClaim, namespace, name))
+                let (namespace, name) = &volume.claim;
+                reached.contains_key(&key(Kind::PersistentVolumeClaim, namespace, name))
             })
         };
         match kind {

@@ -1,5 +1,8 @@
 //! Tests of which objects a node may and may not access.
-use kontiki_api::selector::FieldSelector;
+use kontiki_api::{
+    object::{Encoded, Templates},
+    selector::FieldSelector,
+};
 use serde_json::{Value, json};
 
 use super::*;
@@ -49,6 +52,20 @@ fn ask(graph: &Graph, path: &str, verb: &str, namespace: &str, name: &str, field
     };
     let rule = PolicyRule::resources(&["get", "list", "watch"], &[""], &["services"]);
     check(graph, &[&rule], "n", &request)
+}
+
+#[test]
+fn graph_skips_only_writes_that_cannot_change_references() {
+    let mut templates = Templates::default();
+    let mut pod = |node: &str, status: Value| {
+        let pod = json!({"spec": {"nodeName": node}, "status": status});
+        Encoded::from_value(&pod, 1).unwrap().split(&mut templates, None).unwrap()
+    };
+    let old = pod("n", json!({"phase": "Pending"}));
+    assert!(Graph::is_unchanged(&pod("n", json!({"phase": "Running"})), &old));
+    assert!(!Graph::is_unchanged(&pod("m", json!({"phase": "Pending"})), &old));
+    assert!(!Graph::is_unchanged(&pod("n", json!({"resourceClaimStatuses": [{"resourceClaimName": "a"}]})), &old));
+    assert!(!Graph::is_unchanged(&pod("n", json!({"extendedResourceClaimStatus": {"resourceClaimName": "a"}})), &old));
 }
 
 #[test]

@@ -91,7 +91,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     } else {
         Interest::of(resource, namespace, &options.labels, &options.fields)
     };
-    let watch = Watch {
+    let mut watch = Watch {
         storage: server.storage.clone(),
         cache: Arc::clone(&cache),
         resource,
@@ -150,13 +150,14 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
 }
 
 impl Watch {
-    async fn follow(mut self, start: Start) -> Result<(), Ended> {
+    /// There is about one idle watch for each pod, so the rare steps are boxed to keep this future small.
+    async fn follow(&mut self, start: Start) -> Result<(), Ended> {
         let mut subscription = match start {
             Start::Newest { state, end_mark } | Start::NotOlderThan { state, end_mark, .. } => {
-                Some(self.begin(state, end_mark).await?)
+                Some(Box::pin(self.begin(state, end_mark)).await?)
             }
             Start::After(version) => {
-                self.reject_future_revision(version).await?;
+                Box::pin(self.reject_future_revision(version)).await?;
                 (self.reached, self.known) = (version, version);
                 self.cache.subscribe(self.interest.clone(), version).ok()
             }
@@ -316,7 +317,7 @@ impl Watch {
             (None, None) => return Ok(()),
         };
         let is_served = converted.is_some() || self.resource.strategy.custom().is_none();
-        let served = if is_served { None } else { Some(self.served(object).await?) };
+        let served = if is_served { None } else { Some(Box::pin(self.served(object)).await?) };
         let object = self.view(served.as_ref().unwrap_or(object));
         match event_type {
             "DELETED" => self.frames.deletion(event, object),

@@ -14,9 +14,14 @@ const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
 
 /// Parses JSON. For a duplicate field the last value wins, and a warning in Kubernetes' format is returned.
 pub(crate) fn parse(text: &[u8]) -> serde_json::Result<(Value, Vec<String>)> {
+    parse_with(text, false)
+}
+
+/// Like [`parse`]. With `keeps_floats`, `1.0` does not become an integer.
+pub(crate) fn parse_with(text: &[u8], keeps_floats: bool) -> serde_json::Result<(Value, Vec<String>)> {
     let mut duplicates = Vec::new();
     let mut parser = serde_json::Deserializer::from_slice(text);
-    let value = Walk { duplicates: &mut duplicates, path: Path::ROOT }.deserialize(&mut parser)?;
+    let value = Walk { duplicates: &mut duplicates, path: Path::ROOT, keeps_floats }.deserialize(&mut parser)?;
     parser.end()?;
     Ok((value, duplicates))
 }
@@ -24,6 +29,7 @@ pub(crate) fn parse(text: &[u8]) -> serde_json::Result<(Value, Vec<String>)> {
 struct Walk<'a> {
     duplicates: &'a mut Vec<String>,
     path: Path<'a>,
+    keeps_floats: bool,
 }
 
 impl<'de> DeserializeSeed<'de> for Walk<'_> {
@@ -59,7 +65,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
 
     /// Converts integral floats such as `1.0` to integers.
     fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
-        if value.fract() == 0.0 && value.abs() < EXACT_INTEGER_MAX {
+        if !self.keeps_floats && value.fract() == 0.0 && value.abs() < EXACT_INTEGER_MAX {
             return Ok((value as i64).into());
         }
         Ok(Number::from_f64(value).map_or(Value::Null, Value::Number))
@@ -71,9 +77,11 @@ impl<'de> Visitor<'de> for Walk<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Value, A::Error> {
         let mut items = Vec::new();
-        while let Some(item) =
-            sequence.next_element_seed(Walk { duplicates: self.duplicates, path: Path::Index(&self.path, items.len()) })?
-        {
+        while let Some(item) = sequence.next_element_seed(Walk {
+            duplicates: self.duplicates,
+            path: Path::Index(&self.path, items.len()),
+            ..self
+        })? {
             items.push(item);
         }
         Ok(Value::Array(items))
@@ -82,7 +90,8 @@ impl<'de> Visitor<'de> for Walk<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let mut members = Map::new();
         while let Some(name) = map.next_key::<String>()? {
-            let value = map.next_value_seed(Walk { duplicates: self.duplicates, path: Path::Field(&self.path, &name) })?;
+            let value =
+                map.next_value_seed(Walk { duplicates: self.duplicates, path: Path::Field(&self.path, &name), ..self })?;
             match members.entry(name) {
                 Entry::Vacant(place) => drop(place.insert(value)),
                 Entry::Occupied(mut place) => {

@@ -17,7 +17,7 @@ use crate::object::text;
 use crate::schema::{self, Type};
 use crate::status::Status;
 
-pub(crate) use any::parse;
+pub(crate) use any::{parse, parse_with};
 pub(crate) use mismatch::go_value;
 pub use mismatch::not_an_object;
 pub(crate) use scalar::is_zero;

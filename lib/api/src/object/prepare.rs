@@ -35,6 +35,9 @@ pub fn before_create(object: &mut Value, uid: &str, random: [u8; 5], now: Timest
 /// Removes duplicate owner references and returns their UIDs.
 pub fn dedup_owners(object: &mut Value) -> Vec<String> {
     let Some(owners) = object.at_mut("/metadata/ownerReferences").and_then(Value::as_array_mut) else { return Vec::new() };
+    if owners.len() < 2 {
+        return Vec::new();
+    }
     let (mut seen, mut twice) = (HashSet::new(), Vec::new());
     owners.retain(|owner| {
         let is_new = seen.insert(owner.to_string());

@@ -17,7 +17,7 @@ mod warnings;
 
 use serde_json::Value;
 
-use crate::decode::{Dialect, FieldValidation, go_syntax_error, strict_error, walk_changes};
+use crate::decode::{Dialect, FieldValidation, go_syntax_error, parse_with, strict_error, walk_changes};
 use crate::field::FieldError;
 use crate::schema::Type;
 use crate::status::Status;
@@ -73,26 +73,25 @@ pub fn apply(
     type_: &'static Type,
     validation: FieldValidation,
 ) -> Result<Patched, Status> {
-    let (patched, shown, dialect) = match patch_type {
-        PatchType::Json | PatchType::Merge => {
-            let mut patched = apply_untyped(patch_type, object, body)?;
-            identity::check(&mut patched, object)?;
-            (patched, None, Dialect::Json)
+    let (mut patched, mut strict, dialect) = match patch_type {
+        PatchType::Json => (json_patch(object, body)?, notes(patch_type, body, validation), Dialect::Json),
+        PatchType::Merge => {
+            let (patched, duplicates) = merge_patch(object, body)?;
+            (patched, duplicates, Dialect::Json)
         }
         PatchType::Strategic => {
-            let patch: Value =
-                serde_json::from_slice(body).map_err(|error| Status::bad_request(go_syntax_error(&error, body)))?;
-            require_object(&patch).map_err(Status::bad_request)?;
-            let patched = strategic_merge(object.clone(), patch.clone(), type_)?;
-            (patched, Some(patch), Dialect::Converter)
+            let (patch, duplicates) = parse_object(body).map_err(Status::bad_request)?;
+            (strategic_merge(object.clone(), patch, type_)?, duplicates, Dialect::Converter)
         }
     };
+    if patch_type != PatchType::Strategic {
+        identity::check(&mut patched, object)?;
+    }
     let (mut patched, findings) = walk_changes(patched, object, type_, dialect);
-    // The error for a strategic merge patch quotes the patch. The errors for other patch types quote the patched object, which is
-    // recomputed here.
-    let refused = |error: String| match &shown {
-        Some(patch) => refuse(&go::print(patch), error),
-        None => match apply_untyped(patch_type, object, body) {
+    // The error for a strategic merge patch quotes the patch, and the others quote the patched object. Both are recomputed here.
+    let refused = |error: String| match patch_type {
+        PatchType::Strategic => refuse(&go::print(&parse_object(body).unwrap_or_default().0), error),
+        PatchType::Json | PatchType::Merge => match apply_untyped(patch_type, object, body) {
             Ok(patched) => refuse(&patched.to_string(), error),
             Err(status) => status,
         },
@@ -103,7 +102,7 @@ pub fn apply(
     if patch_type == PatchType::Strategic {
         identity::restore(&mut patched, object);
     }
-    let strict = [notes(patch_type, body, validation), findings.strict].concat();
+    strict.extend(findings.strict);
     match validation {
         FieldValidation::Strict if !strict.is_empty() => Err(refused(strict_error(&strict))),
         FieldValidation::Warn => Ok(Patched { object: patched, warnings: strict }),
@@ -127,16 +126,18 @@ pub fn clean(object: Value, live: Option<&Value>, type_: &'static Type, config: 
 pub fn apply_untyped(patch_type: PatchType, object: &Value, body: &[u8]) -> Result<Value, Status> {
     match patch_type {
         PatchType::Json => Ok(json_patch(object, body)?),
-        PatchType::Merge => {
-            let patch: Value = serde_json::from_slice(body)
-                .map_err(|error| Status::bad_request(format!("error decoding patch: {}", go_syntax_error(&error, body))))?;
-            require_object(&patch).map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
-            let mut patched = object.clone();
-            merge::merge(&mut patched, patch);
-            Ok(patched)
-        }
+        PatchType::Merge => Ok(merge_patch(object, body)?.0),
         _ => Err(unsupported_for_custom()),
     }
+}
+
+/// Returns the patched object, and a warning for each duplicate field of the patch.
+fn merge_patch(object: &Value, body: &[u8]) -> Result<(Value, Vec<String>), Status> {
+    let (patch, duplicates) =
+        parse_object(body).map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
+    let mut patched = object.clone();
+    merge::merge(&mut patched, patch);
+    Ok((patched, duplicates))
 }
 
 /// The 415 error for a patch type that custom resources do not support. Strategic merge patch needs merge metadata that CRDs
@@ -155,9 +156,10 @@ pub(crate) fn refuse(shown: &str, error: String) -> Status {
     Status::invalid("", "", "", &[FieldError::invalid("patch", &shown.into(), error)])
 }
 
-fn require_object(patch: &Value) -> Result<(), String> {
+fn parse_object(body: &[u8]) -> Result<(Value, Vec<String>), String> {
+    let (patch, duplicates) = parse_with(body, true).map_err(|error| go_syntax_error(&error, body))?;
     let kind = match patch {
-        Value::Object(_) => return Ok(()),
+        Value::Object(_) => return Ok((patch, duplicates)),
         Value::Null => return Err("json: cannot unmarshal null into Go value of type map[string]interface {}".to_owned()),
         Value::Array(_) => "array",
         Value::String(_) => "string",

@@ -112,9 +112,11 @@ pub fn set_template_defaults(holder: &mut Value) {
 }
 
 fn set_container_defaults(container: &mut Value) {
-    let image = container["image"].as_str().unwrap_or_default().to_owned();
     let Some(fields) = container.as_object_mut() else { return };
-    default(fields, "imagePullPolicy", if is_latest(&image) { "Always" } else { "IfNotPresent" });
+    if !fields.contains_key("imagePullPolicy") {
+        let pulls_always = is_latest(fields.get("image").and_then(Value::as_str).unwrap_or_default());
+        default(fields, "imagePullPolicy", if pulls_always { "Always" } else { "IfNotPresent" });
+    }
     default(fields, "terminationMessagePath", "/dev/termination-log");
     default(fields, "terminationMessagePolicy", "File");
     default(fields, "resources", Map::new());
