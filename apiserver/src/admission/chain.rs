@@ -75,6 +75,7 @@ pub struct Request<'a> {
     pub is_delete_collection: bool,
     /// Request deadline.
     pub until: Option<tokio::time::Instant>,
+    is_reduced: bool,
     /// The parsed URL; `None` for internal requests.
     info: Option<&'a RequestInfo>,
     /// Audit log entry.
@@ -103,6 +104,7 @@ impl<'a> Request<'a> {
             delete_options,
             is_delete_collection: false,
             until: None,
+            is_reduced: false,
             info: None,
             entry,
             warnings,
@@ -144,6 +146,13 @@ impl<'a> Request<'a> {
             options["dryRun"] = json!(["All"]);
         }
         options
+    }
+
+    /// Whether the objects lack most of their spec. No webhook or policy matched such a request when it began, and one that is
+    /// added while it runs must not receive them.
+    #[must_use]
+    pub fn is_reduced(&self) -> bool {
+        self.is_reduced
     }
 
     /// The name sent to webhooks and policies; empty for a `deletecollection`.
@@ -247,6 +256,11 @@ pub trait Plugin: Send + Sync {
     /// Whether the plugin applies to the request.
     fn handles(&self, request: &Request<'_>) -> bool;
 
+    /// For a write of `pods/status` that the plugin handles: whether it may read more of the spec than `nodeName`.
+    fn needs_pod_spec(&self, _: &Context, _: &Request<'_>) -> bool {
+        true
+    }
+
     /// Mutates or rejects the object.
     async fn mutate(&self, _: &Context, _: &Request<'_>, _object: &mut Value, _old: &Value) -> Result<(), Status> {
         Ok(())
@@ -316,6 +330,13 @@ impl Chain {
             !has(unwanted, plugin) && (!plugin.is_optional() || has(wanted, plugin))
         });
         self
+    }
+
+    /// Marks a write of `pods/status` as [reduced](Request::is_reduced), unless a plugin needs the spec. Returns whether it did.
+    pub fn try_reduce(&self, request: &mut Request<'_>) -> bool {
+        request.is_reduced =
+            !self.plugins.iter().any(|(plugin, _)| plugin.handles(request) && plugin.needs_pod_spec(&self.context, request));
+        request.is_reduced
     }
 
     /// Runs the mutating phase, with a second round if a webhook or policy changed the object.

@@ -1,22 +1,23 @@
 //! `pods/binding` and `bindings`: the scheduler assigns a pod to a node.
 
+use bytes::Bytes;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 use kontiki_api::{
     field::FieldError,
-    object::{Pointer, meta, text},
+    object::{Encoded, Pointer, SectionName, meta, readable_bytes, text},
     registry::Resource,
     resources::PODS,
     status::Status,
 };
 use serde_json::{Value, json};
 
-use super::{body, write::check_namespace};
+use super::{body, reduced_pod::reduce, write::check_namespace};
 use crate::{
     admission::{Operation, Request},
     response::{self, Body},
     service::{ApiServer, Call},
-    storage::{Guard, Outcome},
+    storage::Outcome,
 };
 
 /// Handles the creation of a Binding, which assigns a pod to a node. `resource` is `pods` or `bindings`, depending on the path.
@@ -40,11 +41,23 @@ pub async fn bind(server: &ApiServer, call: &Call, resource: &'static Resource) 
         bound(pod, &binding, now)?;
         return binding_answer(call);
     }
-    server
-        .storage
-        .change(pods, &call.info.namespace, name, |pod| Ok(Outcome::Store(bound(pod, &binding, now)?, Guard::default())))
-        .await?;
-    binding_answer(call)
+    let mut transaction = server.storage.begin(pods, &call.info.namespace, name).await?;
+    loop {
+        let stored = bound_bytes(transaction.encoded(), &binding, now);
+        if transaction.commit(stored.map(Outcome::StoreBytes)).await?.is_some() {
+            return binding_answer(call);
+        }
+    }
+}
+
+/// The stored bytes of the [`bound`] pod. Admission receives only the Binding, so a reduced pod is always sufficient.
+fn bound_bytes(pod: &Encoded, binding: &Value, now: Timestamp) -> Result<Bytes, Status> {
+    let Some((reduced, mut omitted)) = reduce(pod, &[SectionName::Metadata, SectionName::Status]) else {
+        return readable_bytes(&bound(pod.value(), binding, now)?);
+    };
+    let reduced = bound(reduced, binding, now)?;
+    omitted.set_node_name(&reduced["spec"]["nodeName"]).map_err(|error| Status::internal_error(error.to_string()))?;
+    omitted.join(&reduced)
 }
 
 /// The target must be a Node with a name. Kubernetes reports violations as 500.
@@ -119,7 +132,37 @@ fn bound(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, Statu
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use proptest::{prelude::*, sample::subsequence};
+
     use super::*;
+
+    fn pod_fields() -> Vec<(&'static str, &'static str, Value)> {
+        vec![
+            ("metadata", "managedFields", json!([{"manager": "m", "time": "then"}])),
+            ("metadata", "labels", json!({"app": "a"})),
+            ("metadata", "deletionTimestamp", json!("then")),
+            ("spec", "containers", json!([{"name": "main"}])),
+            ("spec", "nodeName", json!("other")),
+            ("spec", "schedulingGates", json!([{"name": "wait"}])),
+            ("spec", "volumes", json!([{"name": "kube-api-access-abcde", "projected": {}}])),
+            ("status", "conditions", json!([{"type": "PodScheduled", "status": "False"}])),
+            ("status", "nominatedNodeName", json!("m")),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn reduced_and_whole_pods_are_bound_alike(fields in subsequence(pod_fields(), 0..6), node in ".{1,8}") {
+            let (mut pod, now) = (json!({"metadata": {"name": "a", "generation": 1}}), Timestamp::UNIX_EPOCH);
+            for (section, field, value) in fields {
+                pod[section][field] = value;
+            }
+            let pod = Encoded::from_value(&pod, 7).unwrap();
+            let binding = json!({"metadata": {"resourceVersion": "7", "labels": {"zone": "z"}}, "target": {"name": node}});
+            let whole = bound(pod.value(), &binding, now).and_then(|pod| readable_bytes(&pod));
+            prop_assert_eq!(bound_bytes(&pod, &binding, now), whole);
+        }
+    }
 
     #[test]
     fn binding_assigns_node_and_rejects_gated_or_already_bound_pod() {

@@ -7,6 +7,7 @@ use kontiki_api::{
     object::{self, Encoded, meta},
     patch::{self, PatchType},
     registry::Resource,
+    resources::PODS,
     status::{Status, StatusDetails},
 };
 use kontiki_proto::api::Outcome as WriteOutcome;
@@ -17,7 +18,7 @@ use super::{
     change::{Change, Decided, uid_conflict},
     encode,
     hooks::Hooks,
-    options, ownership,
+    options, ownership, pod_status,
 };
 use crate::{
     admission::{Operation, Request, namespace},
@@ -251,7 +252,13 @@ pub async fn update(server: &ApiServer, call: &Call, resource: &'static Resource
     };
     // Decode up front so that body errors take precedence. Only retries and create-on-update decode again.
     let (mut first, owners) = (Some(read()?), Owners::Written(&options.manager));
-    let sent = |_: &Value| Ok(resource.to_stored(first.take().map_or_else(read, Ok)?));
+    let mut sent = |_: &Value| Ok(resource.to_stored(first.take().map_or_else(read, Ok)?));
+    if resource.key == PODS
+        && part == Part::Status
+        && let Some(response) = Box::pin(pod_status::try_change(server, call, resource, owners, &mut sent)).await?
+    {
+        return Ok(response);
+    }
     match change_with(server, call, resource, part, owners, sent).await {
         Err(status) if is_missing(&status, call, resource) && part == Part::Main && resource.stored().is_created_by_update() => {
             create_by_update(server, call, resource, read()?, owners).await
@@ -289,12 +296,25 @@ pub async fn patch(server: &ApiServer, call: &Call, resource: &'static Resource,
     }
     let patch_type = patch_type(call, resource)?;
     let options = options::of_write(call, "PatchOptions", false)?;
-    change_with(server, call, resource, part, Owners::Written(&options.manager), |old| {
+    let owners = Owners::Written(&options.manager);
+    let patched = |old: &Value| {
         let patched = resource.patch(patch_type, &resource.as_served(old), &call.body, options.validation)?;
         call.warnings.extend(patched.warnings);
         let mut object = patched.object;
         check_namespace(&mut object, resource, &call.info.namespace)?;
         check_name(&object, call)?;
+        Ok::<_, Status>(object)
+    };
+    // A pod's defaults are all in its spec.
+    if resource.key == PODS
+        && part == Part::Status
+        && pod_status::ignores_spec(patch_type, &call.body)
+        && let Some(response) = Box::pin(pod_status::try_change(server, call, resource, owners, patched)).await?
+    {
+        return Ok(response);
+    }
+    change_with(server, call, resource, part, owners, |old| {
+        let mut object = patched(old)?;
         resource.strategy.set_defaults(&mut object);
         Ok(resource.to_stored(object))
     })

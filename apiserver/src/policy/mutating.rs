@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::{
     expression::Scope,
-    select::{Bound, select},
+    select::{Bound, candidates, select},
 };
 use crate::{
     admission::{Context, Plugin, Request},
@@ -97,6 +97,10 @@ impl Plugin for MutatingAdmissionPolicy {
 
     fn handles(&self, request: &Request<'_>) -> bool {
         !matching::is_beyond_policies(request)
+    }
+
+    fn needs_pod_spec(&self, context: &Context, request: &Request<'_>) -> bool {
+        candidates(context, &MUTATING_ADMISSION_POLICIES, &self.0, request).is_some()
     }
 
     async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {

@@ -61,6 +61,19 @@ pub async fn select(
     bound
 }
 
+/// All policies of a kind, if the rules of any may match the request.
+pub fn candidates(
+    context: &Context,
+    kind: &ResourceKey,
+    prefilter: &Prefilter,
+    request: &Request<'_>,
+) -> Option<Arc<Vec<Arc<Value>>>> {
+    let policies = lookup::all_decoded(&context.storage, kind);
+    prefilter
+        .may_match(&policies, |policy| vec![&policy["spec"]["matchConstraints"]["resourceRules"]], request)
+        .then_some(policies)
+}
+
 /// Returns the matching policy and binding pairs, each with the matched resource.
 fn applying(
     context: &Context,
@@ -70,10 +83,7 @@ fn applying(
     object: &Value,
     old: &Value,
 ) -> Vec<(Arc<Value>, Arc<Value>, &'static Resource)> {
-    let policies = lookup::all_decoded(&context.storage, policies);
-    if !prefilter.may_match(&policies, |policy| vec![&policy["spec"]["matchConstraints"]["resourceRules"]], request) {
-        return Vec::new();
-    }
+    let Some(policies) = candidates(context, policies, prefilter, request) else { return Vec::new() };
     let (bindings, matcher) = (lookup::all_decoded(&context.storage, bindings), Matcher::new(context, request));
     let mut bound = Vec::new();
     for policy in policies.iter() {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{
     annotations::{self, Annotations},
     expression::Scope,
-    select::{Bound, select},
+    select::{Bound, candidates, select},
 };
 use crate::{
     admission::{Context, Plugin, Request},
@@ -154,6 +154,10 @@ impl Plugin for ValidatingAdmissionPolicy {
 
     fn handles(&self, request: &Request<'_>) -> bool {
         !matching::is_beyond_policies(request)
+    }
+
+    fn needs_pod_spec(&self, context: &Context, request: &Request<'_>) -> bool {
+        candidates(context, &VALIDATING_ADMISSION_POLICIES, &self.0, request).is_some()
     }
 
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {

@@ -67,6 +67,8 @@ pub enum Written {
 pub enum Outcome {
     /// Store this state.
     Store(Value, Guard),
+    /// Store this state of a built-in kind, which is already encoded.
+    StoreBytes(Bytes),
     /// Delete the object and return this as its final state.
     Remove(Value, Guard),
 }
@@ -232,6 +234,12 @@ impl Transaction<'_> {
         self.decoded.get_or_init(|| self.served.value())
     }
 
+    /// Like `object`, without decoding it.
+    #[must_use]
+    pub fn encoded(&self) -> &Encoded {
+        &self.served
+    }
+
     /// Like `object`, but returns an owned value to modify.
     pub fn take_object(&mut self) -> Value {
         self.decoded.take().unwrap_or_else(|| self.served.value())
@@ -254,17 +262,12 @@ impl Transaction<'_> {
         let revision = self.resource_version();
         let mut request = pb::TxnRequest { compare: vec![is_at(&self.key, revision)], ..pb::TxnRequest::default() };
         self.decoded.take();
-        let (shown, written, guard) = match outcome {
+        let (shown, mut written, guard) = match outcome {
             Outcome::Store(object, guard) => {
                 let (served, stored) = self.storage.both_bytes(self.resource, object).await?;
-                if self.current.object.is_stored_as(&stored) && guard == Guard::default() && !self.current.stale {
-                    let is_unchanged = self.fresh || self.is_current().await? && !self.current.stale;
-                    return Ok(is_unchanged.then(|| Written::Unchanged(self.served.clone())));
-                }
-                let stored = self.storage.seal(self.resource, &self.key, stored)?;
-                request.success.push(put(&self.key, stored.clone(), self.storage.lease(self.resource).await?));
                 (served, Some(stored), guard)
             }
+            Outcome::StoreBytes(stored) => (stored.clone(), Some(stored), Guard::default()),
             Outcome::Remove(shown, guard) => {
                 request.success.push(delete(&self.key));
                 if self.resource.key == NODES {
@@ -273,6 +276,14 @@ impl Transaction<'_> {
                 (stored_bytes(&shown), None, guard)
             }
         };
+        if let Some(stored) = &mut written {
+            if self.current.object.is_stored_as(stored) && guard == Guard::default() && !self.current.stale {
+                let is_unchanged = self.fresh || self.is_current().await? && !self.current.stale;
+                return Ok(is_unchanged.then(|| Written::Unchanged(self.served.clone())));
+            }
+            *stored = self.storage.seal(self.resource, &self.key, std::mem::take(stored))?;
+            request.success.push(put(&self.key, stored.clone(), self.storage.lease(self.resource).await?));
+        }
         self.storage.add_guard(&mut request, &guard)?;
         read_conflicts_on_failure(&mut request, &self.key, &guard);
         let operation = if written.is_some() { "update" } else { "delete" };

@@ -338,6 +338,10 @@ impl Plugin for MutatingAdmissionWebhook {
         handles(request)
     }
 
+    fn needs_pod_spec(&self, context: &Context, request: &Request<'_>) -> bool {
+        Dispatch::new(context, request, &MUTATING_WEBHOOK_CONFIGURATIONS, &self.0).is_some()
+    }
+
     async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         let Some(dispatch) = Dispatch::new(context, request, &MUTATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
         let mut hooks = request.hooks(self.name(), object);
@@ -368,6 +372,10 @@ impl Plugin for ValidatingAdmissionWebhook {
 
     fn handles(&self, request: &Request<'_>) -> bool {
         handles(request)
+    }
+
+    fn needs_pod_spec(&self, context: &Context, request: &Request<'_>) -> bool {
+        Dispatch::new(context, request, &VALIDATING_WEBHOOK_CONFIGURATIONS, &self.0).is_some()
     }
 
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {

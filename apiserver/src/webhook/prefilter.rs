@@ -25,7 +25,7 @@ struct Known {
 impl Prefilter {
     /// Whether the request may match any object in `all`. `rules` extracts an object's rule lists.
     pub fn may_match(&self, all: &Arc<Vec<Arc<Value>>>, rules: fn(&Value) -> Vec<&Value>, request: &Request<'_>) -> bool {
-        if all.is_empty() {
+        if all.is_empty() || request.is_reduced() {
             return false;
         }
         let Some(kind) = kind(request) else { return true };

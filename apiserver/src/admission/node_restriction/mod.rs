@@ -33,6 +33,10 @@ impl Plugin for NodeRestriction {
         request.operation != Operation::Connect && request.user.is_in(user::GROUP_NODES)
     }
 
+    fn needs_pod_spec(&self, _: &Context, _: &Request<'_>) -> bool {
+        false
+    }
+
     async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         let Some(node) = user::node_name(request.user) else { return Ok(()) };
         if node.is_empty() {

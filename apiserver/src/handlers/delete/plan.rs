@@ -214,7 +214,7 @@ mod tests {
             options,
         ) {
             Outcome::Store(object, _) => object["metadata"]["finalizers"].clone(),
-            Outcome::Remove(..) => Value::Null,
+            _ => Value::Null,
         };
         let policy = |propagation| Options { propagation: Some(propagation), ..Options::default() };
         let deprecated = |orphan| Options { orphan_dependents: Some(orphan), ..Options::default() };

@@ -10,6 +10,7 @@ mod events;
 mod identity;
 mod lost_responses;
 mod metrics;
+mod pod_status;
 mod reads;
 mod services;
 mod startup;

@@ -60,7 +60,7 @@ pub(super) enum Json {
 /// Encodes an object for storage: kind, apiVersion and metadata first, and no resource version.
 #[must_use]
 pub fn stored_bytes(object: &Value) -> Bytes {
-    write_object(object, &mut Depth::default())
+    write_object(object, &[], &mut Depth::default())
 }
 
 /// Like `stored_bytes`, but enforces the depth limit. Use it before a write.
@@ -68,12 +68,17 @@ pub fn stored_bytes(object: &Value) -> Bytes {
 /// # Errors
 /// 400 if the object is too deeply nested to be decoded, which would make it impossible to update or delete.
 pub fn readable_bytes(object: &Value) -> Result<Bytes, Status> {
+    readable_bytes_with(object, &[])
+}
+
+/// Like [`readable_bytes`]. `encoded` has the JSON that replaces the values of some top-level or metadata fields, by name.
+pub fn readable_bytes_with(object: &Value, encoded: &[(&str, &[u8])]) -> Result<Bytes, Status> {
     let mut depth = Depth::default();
-    let bytes = write_object(object, &mut depth);
+    let bytes = write_object(object, encoded, &mut depth);
     depth.check().map(|()| bytes)
 }
 
-fn write_object(object: &Value, depth: &mut Depth) -> Bytes {
+fn write_object(object: &Value, encoded: &[(&str, &[u8])], depth: &mut Depth) -> Bytes {
     let empty = Map::new();
     let object = object.as_object().unwrap_or(&empty);
     let mut bytes = Vec::with_capacity(USUAL_BYTES);
@@ -89,24 +94,27 @@ fn write_object(object: &Value, depth: &mut Depth) -> Bytes {
             bytes.push(b',');
         }
         first = false;
-        write_member(&mut bytes, name, value, depth);
+        write_member(&mut bytes, name, value, encoded, depth);
     }
     bytes.push(b'}');
     for (name, value) in object {
         if !matches!(name.as_str(), "kind" | "apiVersion" | "metadata") {
             bytes.push(b',');
-            write_member(&mut bytes, name, value, depth);
+            write_member(&mut bytes, name, value, encoded, depth);
         }
     }
     bytes.push(b'}');
     bytes.into()
 }
 
-fn write_member(bytes: &mut Vec<u8>, name: &str, value: &Value, depth: &mut Depth) {
+fn write_member(bytes: &mut Vec<u8>, name: &str, value: &Value, encoded: &[(&str, &[u8])], depth: &mut Depth) {
     // Infallible: a `Value` has only string keys and finite numbers, and writes to a `Vec` always succeed.
     let _ = serde_json::to_writer(&mut *bytes, name);
     bytes.push(b':');
-    write(bytes, value, depth);
+    match encoded.iter().find(|(field, _)| *field == name) {
+        Some((_, json)) => bytes.extend_from_slice(json),
+        None => write(bytes, value, depth),
+    }
 }
 
 fn write(bytes: &mut Vec<u8>, value: &Value, depth: &mut Depth) {

@@ -24,7 +24,7 @@ mod validate;
 pub use crate::pointer::{Pointer, field, items, items_mut, keep, text};
 pub use chunk::{Chunk, list_chunks};
 pub use conditions::{condition, set_condition};
-pub use encoded::{Encoded, ObjectError, is_of_version, readable_bytes, stored_bytes};
+pub use encoded::{Encoded, ObjectError, is_of_version, readable_bytes, readable_bytes_with, stored_bytes};
 pub use generate::generate_name;
 pub use handoff::{Handoff, SharedObject};
 pub use header::{Header, Labels};

@@ -42,6 +42,7 @@ pub(super) fn complete(new: &mut Value, old: &Value) {
     }
 }
 
+/// The pods may have only the fields of the spec that the API server's `reduced_pod` module lists.
 pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     let (status, before, mut errors) = (At::root(new).get("status"), At::root(old).get("status"), Vec::new());
     annotations::check_update(new, old, &mut errors);
