@@ -29,9 +29,10 @@ fn pod(node: &str, is_deleting: bool) -> Value {
         "metadata": {
             "name": "p", "namespace": "default", "uid": "u", "generation": 1, "creationTimestamp": THEN,
             "labels": {"app": "a"}, "finalizers": ["example.com/a"],
-            "managedFields": [
-                {"manager": "m", "operation": "Update", "apiVersion": "v1", "time": THEN, "fieldsType": "FieldsV1", "fieldsV1": fields},
-            ],
+            "managedFields": [{
+                "manager": "m", "operation": "Update", "apiVersion": "v1", "time": THEN,
+                "fieldsType": "FieldsV1", "fieldsV1": fields,
+            }],
         },
         "spec": {
             "nodeName": node, "priority": 1, "containers": [{"name": "main", "image": "i"}],
@@ -169,7 +170,8 @@ fn reduced_and_general_status_writes_are_equivalent() {
         let mut pod = pod(assigned, is_deleting);
         for (is_node, media_type, patch) in steps {
             let user = if is_node { node() } else { UserInfo::apiserver() };
-            let [reduced, general] = servers.each_ref().map(|server| runtime.block_on(write(server, &pod, &user, media_type, &patch)));
+            let [reduced, general] =
+                servers.each_ref().map(|server| runtime.block_on(write(server, &pod, &user, media_type, &patch)));
             prop_assert_eq!(&reduced, &general);
             let Some(stored) = general.stored else { break };
             pod = serde_json::from_str(&stored).unwrap();

@@ -73,8 +73,8 @@ impl Section {
     /// A view of the template, decoded once for all objects that share it. The type `T` identifies the view. It lives as long as
     /// the template, so it should be small.
     ///
-    /// `decode` receives [`Self::json`] without the section's own strings. In a pod's spec, that affects only `nodeName`, which is
-    /// `""`, and the token volume and its mounts, which are named `kube-api-access-`.
+    /// `decode` receives [`Self::json`] without the section's own strings. In a pod's spec, that affects only `nodeName`, which
+    /// is `""`, and the token volume and its mounts, which are named `kube-api-access-`.
     pub fn view<T: Any + Send + Sync>(&self, decode: impl FnOnce(&[u8]) -> T) -> Arc<T> {
         let mut views = self.template.views.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(view) = views.iter().find_map(|view| Arc::clone(view).downcast::<T>().ok()) {
