@@ -4,23 +4,21 @@
 //! <https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/>
 
 use std::{
-    fs::{self, OpenOptions},
+    fs,
     io::{self, ErrorKind},
-    os::unix::fs::{MetadataExt, OpenOptionsExt, chown},
+    os::unix::fs::{MetadataExt, chown},
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use kontiki_api::kubeconfig::{Cluster, Document, User};
-use kontiki_host::files::{Owner, SECRET, write_for};
+use kontiki_host::{
+    files::{Owner, SECRET, write_for},
+    kubeconfig_lock::{LOCK_DEADLINE, Lock},
+};
 use kontiki_pki::Pair;
 use nix::unistd::{getegid, geteuid};
-
-/// How long to wait for the file's lock. kubectl holds it for a few milliseconds.
-const LOCK_DEADLINE: Duration = Duration::from_secs(10);
-/// Interval between attempts to take the lock.
-const POLL: Duration = Duration::from_millis(20);
 
 /// The endpoint and credentials of a cluster.
 #[derive(Clone, Copy, Debug)]
@@ -124,34 +122,6 @@ fn create_directory_for(directory: &Path, (user, group): Owner) -> io::Result<()
         // Another command created it concurrently.
         Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_dir() => Ok(()),
         made => made.and_then(|()| chown(directory, Some(user), Some(group))),
-    }
-}
-
-/// The lock file that kubectl also creates while it modifies a kubeconfig.
-struct Lock(PathBuf);
-
-impl Lock {
-    fn take(kubeconfig: &Path, deadline: Duration) -> Result<Self> {
-        let mut path = kubeconfig.as_os_str().to_owned();
-        path.push(".lock");
-        let (path, end) = (PathBuf::from(path), Instant::now() + deadline);
-        loop {
-            match OpenOptions::new().write(true).create_new(true).mode(0o000).open(&path) {
-                Ok(_) => return Ok(Self(path)),
-                Err(error) if error.kind() == ErrorKind::AlreadyExists && Instant::now() < end => std::thread::sleep(POLL),
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                    bail!("{} exists: remove it unless kubectl is modifying the kubeconfig", path.display())
-                }
-                Err(error) => return Err(error).with_context(|| format!("create {}", path.display())),
-            }
-        }
-    }
-}
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        // If this fails, the next command reports the stale lock and how to remove it.
-        let _ = fs::remove_file(&self.0);
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub mod files;
 pub mod interruptible;
+pub mod kubeconfig_lock;
 pub mod no_proxy;
 pub mod output;
 pub mod reload;
