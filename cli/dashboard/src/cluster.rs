@@ -10,7 +10,7 @@ use http_body_util::BodyExt;
 use kontiki_api::status::Status;
 use kontiki_client::{
     Client,
-    grpc::Config,
+    grpc::{Config, CredentialPlugin},
     https::{HttpsConfig, HttpsTransport},
     transport::{ResponseBody, Transport},
 };
@@ -47,13 +47,17 @@ pub struct Cluster {
 struct Authorized {
     https: HttpsTransport,
     headers: HeaderMap,
+    plugin: Option<Arc<CredentialPlugin>>,
 }
 
 #[async_trait]
 impl Transport for Authorized {
     async fn send(&self, mut request: Request<Bytes>) -> Result<Response<ResponseBody>, kontiki_client::Error> {
         request.headers_mut().extend(self.headers.clone());
-        self.https.send(request).await
+        match &self.plugin {
+            Some(plugin) => plugin.send(&self.https, request).await,
+            None => self.https.send(request).await,
+        }
     }
 }
 
@@ -91,7 +95,7 @@ impl Cluster {
             identity: config.identity.clone(),
             token_file: config.token_file.clone(),
         })?;
-        let transport = Arc::new(Authorized { https, headers: headers(&config)? });
+        let transport = Arc::new(Authorized { https, headers: headers(&config)?, plugin: config.credential_plugin.clone() });
         let is_plain = config.impersonation.user.is_empty();
         let operator = operator::Cluster::open(options.kubeconfig.as_deref()).ok();
         if let Some(operator) = operator.filter(|cluster| cluster.url == *server && !cluster.known_servers.is_empty()) {

@@ -2,13 +2,14 @@
 
 use std::{path::Path, sync::Arc};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::HeaderValue;
 use kontiki_api::kubeconfig::Kubeconfig;
 use kontiki_client::{
     Client,
+    grpc::{self, CredentialPlugin},
     https::{self, HttpsConfig, HttpsTransport},
     transport::{ResponseBody, Transport},
 };
@@ -21,11 +22,23 @@ pub struct CurrentContext {
     pub url: String,
     pub config: HttpsConfig,
     authorization: Option<HeaderValue>,
+    plugin: Option<Arc<CredentialPlugin>>,
 }
 
 impl CurrentContext {
     pub fn read(path: &Path) -> Result<Self> {
-        Self::parse(&files::read(path)?, path.parent().unwrap_or(Path::new(""))).with_context(|| path.display().to_string())
+        let mut context = Self::parse(&files::read(path)?, path.parent().unwrap_or(Path::new("")))
+            .with_context(|| path.display().to_string())?;
+        if context.config.identity.is_none() && context.authorization.is_none() {
+            let config = grpc::Config::load(Some(path), None)?;
+            (context.config.identity, context.plugin) = (config.identity, config.credential_plugin);
+            ensure!(
+                context.plugin.is_some(),
+                "{}: the user needs a client certificate, a token or a credential plugin",
+                path.display()
+            );
+        }
+        Ok(context)
     }
 
     fn parse(text: &[u8], directory: &Path) -> Result<Self> {
@@ -39,17 +52,16 @@ impl CurrentContext {
         let authorization = user.authorization(&read)?.map(HeaderValue::try_from).transpose().context("invalid token")?;
         let identity = match (user.certificate(&read)?, user.key(&read)?) {
             (Some(certificate), Some(key)) => Some(https::identity(&String::from_utf8(certificate)?, &String::from_utf8(key)?)?),
-            _ if authorization.is_some() => None,
-            _ => bail!("the user needs a client certificate or a token; credential plugins are not supported"),
+            _ => None,
         };
         let config = HttpsConfig { servers: Vec::new(), authority_pem: String::from_utf8(ca)?, identity, token_file: None };
-        Ok(Self { name, url: cluster.server, config, authorization })
+        Ok(Self { name, url: cluster.server, config, authorization, plugin: None })
     }
 
     /// A new connection to `servers`, with the context's credentials.
     pub(crate) fn transport(&self, servers: Vec<String>) -> Result<Arc<dyn Transport>> {
         let inner = HttpsTransport::new(HttpsConfig { servers, ..self.config.clone() })?;
-        Ok(Arc::new(Authorized { inner, header: self.authorization.clone() }))
+        Ok(Arc::new(Authorized { inner, header: self.authorization.clone(), plugin: self.plugin.clone() }))
     }
 
     pub fn client(&self, servers: Vec<String>) -> Result<Client> {
@@ -61,12 +73,16 @@ impl CurrentContext {
 struct Authorized {
     inner: HttpsTransport,
     header: Option<HeaderValue>,
+    plugin: Option<Arc<CredentialPlugin>>,
 }
 
 #[async_trait]
 impl Transport for Authorized {
     async fn send(&self, mut request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, kontiki_client::Error> {
         request.headers_mut().extend(self.header.clone().map(|value| (http::header::AUTHORIZATION, value)));
-        self.inner.send(request).await
+        match &self.plugin {
+            Some(plugin) => plugin.send(&self.inner, request).await,
+            None => self.inner.send(request).await,
+        }
     }
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures::{Stream, StreamExt, TryStreamExt, future::BoxFuture, stream::BoxStream};
-use http::uri::PathAndQuery;
+use http::{HeaderMap, uri::PathAndQuery};
 use kontiki_proto::codec::FittingCodec;
 use prost::Message;
 use tokio::time::Instant;
@@ -190,15 +190,34 @@ impl Client {
         if config.discover_servers {
             discovery.call_once(|| drop(tokio::spawn(keep_discovering(Arc::downgrade(&self.shared)))));
         }
-        let deadline = Instant::now() + self.timeout;
-        let connect_and_send = || async {
-            let connected = tokio::time::timeout_at(deadline, failover.connection()).await;
-            let connection = connected.map_err(|_| Error::Timeout(self.timeout))??;
-            let metadata = MetadataMap::from_headers(headers.get().await?);
-            self.finish(&connection, deadline, attempt(connection.clone(), metadata, deadline - Instant::now())).await
-        };
-        let delay = |error: &Error, retries| retry::delay(error, access, retries, failover.has_connected()).map(retry::jitter);
-        crate::retry::until(deadline, connect_and_send, delay).await
+        let mut may_be_stale = config.credential_plugin.as_ref().is_some_and(|plugin| plugin.cached().is_some());
+        loop {
+            // A login does not count towards the deadline.
+            let plugin_headers = self.log_in().await?;
+            let deadline = Instant::now() + self.timeout;
+            let connect_and_send = || async {
+                let connected = tokio::time::timeout_at(deadline, failover.connection()).await;
+                let connection = connected.map_err(|_| Error::Timeout(self.timeout))??;
+                let mut all = headers.get().await?;
+                all.extend(plugin_headers.clone());
+                let metadata = MetadataMap::from_headers(all);
+                self.finish(&connection, deadline, attempt(connection.clone(), metadata, deadline - Instant::now())).await
+            };
+            let delay =
+                |error: &Error, retries| retry::delay(error, access, retries, failover.has_connected()).map(retry::jitter);
+            match crate::retry::until(deadline, connect_and_send, delay).await {
+                Err(error) if may_be_stale && is_unauthenticated(&error) => may_be_stale = false,
+                result => return result,
+            }
+        }
+    }
+
+    /// Runs the credential plugin if necessary, and returns its headers.
+    async fn log_in(&self) -> Result<HeaderMap, Error> {
+        let Some(plugin) = &self.shared.config.credential_plugin else { return Ok(HeaderMap::new()) };
+        let credential = plugin.credential().await?;
+        self.shared.failover.set_certificate(credential.certificate);
+        Ok(credential.headers)
     }
 
     async fn finish<T>(
@@ -215,11 +234,18 @@ impl Client {
     }
 
     fn failed(&self, connection: &Connection, error: Error) -> Error {
+        if let Some(plugin) = self.shared.config.credential_plugin.as_ref().filter(|_| is_unauthenticated(&error)) {
+            plugin.invalidate();
+        }
         if retry::should_fail_over(&error) {
             self.shared.failover.demote(&connection.endpoint);
         }
         error
     }
+}
+
+fn is_unauthenticated(error: &Error) -> bool {
+    error.status().is_some_and(|status| status.code == 401)
 }
 
 fn grpc(connection: Connection) -> Grpc<Connection> {

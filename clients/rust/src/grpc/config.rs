@@ -9,7 +9,7 @@ use std::{
 
 use rustls::client::ResolvesClientCert;
 
-use super::{Error, kubeconfig};
+use super::{CredentialPlugin, Error, kubeconfig};
 
 /// Where a server writes the admin kubeconfig by default.
 const ADMIN_KUBECONFIG: &str = "/etc/kontiki/admin.kubeconfig";
@@ -35,6 +35,8 @@ pub struct Config {
     pub token: String,
     /// A file with a bearer token, which is read again every ten seconds.
     pub token_file: Option<PathBuf>,
+    /// Supplies the token. A kubeconfig's plugin is also the `identity`.
+    pub credential_plugin: Option<Arc<CredentialPlugin>>,
     /// The user to act as.
     pub impersonation: Impersonation,
     /// Name of the kubeconfig's context; empty without a kubeconfig.
@@ -70,6 +72,7 @@ impl Default for Config {
             identity: None,
             token: String::new(),
             token_file: None,
+            credential_plugin: None,
             impersonation: Impersonation::default(),
             context: String::new(),
             namespace: "default".to_owned(),
@@ -93,24 +96,32 @@ impl Config {
     /// `~/.kube/config`, then `/etc/kontiki/admin.kubeconfig`, then the pod's ServiceAccount.
     pub fn load(path: Option<&Path>, context: Option<&str>) -> Result<Self, Error> {
         let context = context.filter(|name| !name.is_empty());
+        let paths = Self::kubeconfig_paths(path)?;
+        if !paths.is_empty() {
+            return kubeconfig::load(&paths, context);
+        }
+        if context.is_none() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
+            return Self::in_cluster();
+        }
+        Err(Error::Configuration(format!(
+            "no kubeconfig found: KUBECONFIG is not set, and neither ~/.kube/config nor {ADMIN_KUBECONFIG} exists"
+        )))
+    }
+
+    /// The files that [`Config::load`] reads, in order of precedence; empty if none is named and no default file exists.
+    pub fn kubeconfig_paths(path: Option<&Path>) -> Result<Vec<PathBuf>, Error> {
         if let Some(path) = path.filter(|path| !path.as_os_str().is_empty()) {
-            return kubeconfig::load(&[path.to_owned()], context);
+            return Ok(vec![path.to_owned()]);
         }
         if let Some(list) = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
             let paths: Vec<_> = std::env::split_paths(&list).filter(|path| path.exists()).collect();
             if paths.is_empty() {
                 return Err(Error::Configuration(format!("KUBECONFIG names no existing file: {}", list.display())));
             }
-            return kubeconfig::load(&paths, context);
+            return Ok(paths);
         }
         let in_home = std::env::home_dir().map(|home| home.join(".kube/config"));
-        match in_home.into_iter().chain([ADMIN_KUBECONFIG.into()]).find(|path| path.exists()) {
-            Some(path) => kubeconfig::load(&[path], context),
-            None if context.is_none() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() => Self::in_cluster(),
-            None => Err(Error::Configuration(format!(
-                "no kubeconfig found: KUBECONFIG is not set, and neither ~/.kube/config nor {ADMIN_KUBECONFIG} exists"
-            ))),
-        }
+        Ok(in_home.into_iter().chain([ADMIN_KUBECONFIG.into()]).filter(|path| path.exists()).take(1).collect())
     }
 
     /// The settings of a program in a pod: the `kubernetes` Service and the pod's ServiceAccount.

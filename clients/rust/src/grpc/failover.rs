@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
+use rustls::sign::CertifiedKey;
 use serde_json::Value;
 use tokio_rustls::TlsConnector;
 
@@ -32,6 +33,8 @@ struct State {
     /// In the order in which they are tried.
     endpoints: Vec<Endpoint>,
     connection: Option<Connection>,
+    /// The last client certificate from a credential plugin.
+    certificate: Option<Arc<CertifiedKey>>,
     has_connected: bool,
 }
 
@@ -42,7 +45,8 @@ impl Failover {
         if configured.is_empty() {
             return Err(Error::Configuration("no API server is configured".to_owned()));
         }
-        let state = Mutex::new(State { endpoints: configured.clone(), connection: None, has_connected: false });
+        let state =
+            Mutex::new(State { endpoints: configured.clone(), connection: None, certificate: None, has_connected: false });
         Ok(Self { tls: connection::tls_connector(config)?, configured, state, connecting: tokio::sync::Mutex::new(()) })
     }
 
@@ -86,6 +90,14 @@ impl Failover {
                 Ok(Some((false, Err(_)))) | Err(_) => {}
                 Ok(None) => return Err(failure.unwrap_or(Error::Configuration("no API server is configured".to_owned()))),
             }
+        }
+    }
+
+    /// Drops the shared connection if the client certificate has changed, because a connection keeps that of its handshake.
+    pub fn set_certificate(&self, certificate: Option<Arc<CertifiedKey>>) {
+        let mut state = self.state.lock();
+        if state.certificate.as_ref().map(|old| &old.cert) != certificate.as_ref().map(|new| &new.cert) {
+            (state.connection, state.certificate) = (None, certificate);
         }
     }
 

@@ -62,7 +62,7 @@ impl Headers {
     }
 }
 
-fn set_token(headers: &mut HeaderMap, token: &str) -> Result<(), Error> {
+pub(super) fn set_token(headers: &mut HeaderMap, token: &str) -> Result<(), Error> {
     let token = token.trim();
     if !token.is_empty() {
         let mut authorization = value("the token", &format!("Bearer {token}"))?;

@@ -7,13 +7,15 @@
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_api::kubeconfig::{self, Cluster, User};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{Config, Error, Impersonation};
+use super::{Config, CredentialPlugin, Error, Impersonation};
 
 struct File {
     path: PathBuf,
@@ -54,9 +56,12 @@ pub(super) fn load(paths: &[PathBuf], context: Option<&str>) -> Result<Config, E
     if !context.namespace.is_empty() {
         config.namespace = context.namespace;
     }
-    set_cluster(&mut config, &find(&files, "cluster", &context.cluster)?)?;
+    let cluster = find(&files, "cluster", &context.cluster)?;
+    set_cluster(&mut config, &cluster)?;
     if !context.user.is_empty() {
-        set_user(&mut config, &find(&files, "user", &context.user)?)?;
+        let user = find(&files, "user", &context.user)?;
+        set_user(&mut config, &user)?;
+        set_plugin(&mut config, &user, &cluster)?;
     }
     Ok(config)
 }
@@ -167,7 +172,7 @@ fn set_cluster(config: &mut Config, entry: &Entry<'_>) -> Result<(), Error> {
 }
 
 fn set_user(config: &mut Config, entry: &Entry<'_>) -> Result<(), Error> {
-    entry.reject(&["exec", "auth-provider", "username", "password"])?;
+    entry.reject(&["auth-provider", "username", "password"])?;
     let user: User = entry.parse()?;
     let read = |path: &Path| std::fs::read(entry.resolve(path));
     config.identity = match (entry.pem("client-certificate", user.certificate(&read))?, entry.pem("client-key", user.key(&read))?)
@@ -186,5 +191,24 @@ fn set_user(config: &mut Config, entry: &Entry<'_>) -> Result<(), Error> {
     let pairs = |(key, values): (String, Vec<String>)| values.into_iter().map(move |value| (key.clone(), value));
     let extra = fields.as_user_extra.into_iter().flat_map(pairs).collect();
     config.impersonation = Impersonation { user: fields.r#as, uid: fields.as_uid, groups: fields.as_groups, extra };
+    Ok(())
+}
+
+/// As in kubectl, a user's other credentials take precedence over the plugin.
+fn set_plugin(config: &mut Config, user: &Entry<'_>, cluster: &Entry<'_>) -> Result<(), Error> {
+    let has_credentials = config.identity.is_some() || config.token_file.is_some() || !config.token.is_empty();
+    let Some(exec) = user.fields.get("exec").filter(|_| !has_credentials) else { return Ok(()) };
+    let mut extensions = cluster.fields["extensions"].as_array().into_iter().flatten();
+    let extension = extensions.find(|entry| entry["name"] == "client.authentication.k8s.io/exec");
+    let info = json!({
+        "server": cluster.fields["server"],
+        "tls-server-name": config.tls_server_name,
+        "certificate-authority-data": BASE64_STANDARD.encode(&config.ca_pem),
+        "config": extension.map(|entry| &entry["extension"]),
+    });
+    let plugin = CredentialPlugin::new(exec, &user.resolve(Path::new("")), info);
+    let plugin = Arc::new(plugin.map_err(|error| user.invalid(format!("exec: {error}")))?);
+    config.credential_plugin = Some(Arc::clone(&plugin));
+    config.identity = Some(plugin);
     Ok(())
 }

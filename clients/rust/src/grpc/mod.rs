@@ -21,6 +21,7 @@
 mod client;
 mod config;
 mod connection;
+mod credential_plugin;
 mod error;
 mod failover;
 mod headers;
@@ -35,6 +36,7 @@ mod watch;
 
 pub use client::{Client, ResponseStream};
 pub use config::{Config, Impersonation};
+pub use credential_plugin::CredentialPlugin;
 pub use error::Error;
 pub use kontiki_api::status::Status;
 pub use kontiki_proto::api as proto;

@@ -75,7 +75,7 @@ fn errors_state_the_cause_without_leaking_credentials() {
     for (old, new, expected) in [
         ("current-context: dev", "", "current-context is not set"),
         ("current-context: dev", "current-context: prod", "context \"prod\" does not exist"),
-        ("user: ann", "user: other", "user \"other\": exec is not supported"),
+        ("user: ann", "user: other", "user \"other\": exec: apiVersion must be"),
         ("certificate-authority: ca.crt", "insecure-skip-tls-verify: true", "insecure-skip-tls-verify is not supported"),
         ("authority: ca.crt", "authority-data: ca.crt", "certificate-authority-data is not valid base64"),
         ("ca.crt", "gone.crt", "gone.crt"),

@@ -1,6 +1,7 @@
 //! Failover, retries and watches against scripted servers, and the conversion of objects.
 #![allow(clippy::unwrap_used)]
 
+mod credential_plugin;
 mod kubeconfig;
 mod server;
 
