@@ -72,6 +72,20 @@ pub fn decode(body: &[u8]) -> Result<Document, String> {
     Ok(Document { value, repeated })
 }
 
+/// Makes serde_norway read the syntax of a UTF-8 document as go-yaml does, for a caller that needs YAML 1.2 values.
+///
+/// # Errors
+/// The document exceeds the nesting limit, or needs too many rewrites.
+pub fn prepare(text: &[u8]) -> Result<Vec<u8>, String> {
+    if depth::exceeds(text, DEPTH_MAX) {
+        return Err(format!("yaml: exceeded max depth of {DEPTH_MAX}"));
+    }
+    let mut text = std::borrow::Cow::Borrowed(text);
+    rewrite::unescape_apostrophes(&mut text)?;
+    rewrite::rename_redefined_anchors(&mut text)?;
+    Ok(text.into_owned())
+}
+
 /// Fast path for a document that is a JSON object. Returns `None` for any other document.
 fn decode_json(text: &[u8]) -> Option<Document> {
     if !text.trim_ascii_start().starts_with(b"{") {

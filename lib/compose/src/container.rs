@@ -1,0 +1,243 @@
+//! A service's process: image, command, environment, health check, resources and privileges.
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+
+use crate::{
+    Condition, Variables, dotenv,
+    field::Field,
+    project,
+    service::{Builder, annotations, object_name, push},
+};
+
+/// Docker's default for a health check's interval and timeout.
+const HEALTH_SECONDS: i32 = 30;
+/// The sysctls below `net.ipv4.` that every kubelet allows.
+const SAFE_SYSCTLS: &str = "ip_local_port_range ip_local_reserved_ports ip_unprivileged_port_start ping_group_range tcp_fin_timeout \
+    tcp_keepalive_intvl tcp_keepalive_probes tcp_keepalive_time tcp_rmem tcp_syncookies tcp_wmem";
+
+impl Builder<'_> {
+    pub fn add_container(&mut self) {
+        let service = self.service;
+        let (mut command, mut arguments) = (words(&service.get("entrypoint")), words(&service.get("command")));
+        // An empty list clears the image's value in Compose, but keeps it in Kubernetes.
+        if command.as_ref().is_some_and(|words| words.iter().all(String::is_empty)) {
+            command = arguments.take().filter(|words| !words.is_empty());
+            if command.is_none() {
+                service.get("entrypoint").refuse("an empty entrypoint needs a command");
+            }
+        } else if command.is_none() && arguments.as_ref().is_some_and(Vec::is_empty) {
+            service.ignore("command", "set `entrypoint` to drop the image's command");
+        }
+        let variables: Value =
+            self.environment().iter().map(|(name, value)| json!({"name": name, "value": literal(value)})).collect();
+        self.container = json!({
+            "name": object_name(self.name),
+            "command": command,
+            "args": arguments,
+            "env": variables,
+            "workingDir": service.get("working_dir").text(),
+            "stdin": service.get("stdin_open").flag(),
+            "tty": service.get("tty").flag(),
+            "resources": resources(service),
+            "securityContext": security(service),
+        });
+        self.pod["metadata"] = json!({"labels": self.labels(), "annotations": annotations(service, "labels annotations")});
+        self.pod["spec"] = json!({
+            "automountServiceAccountToken": false,
+            // Variables such as DB_PORT=tcp://... would collide with the application's own.
+            "enableServiceLinks": false,
+            "terminationGracePeriodSeconds": service.get("stop_grace_period").seconds().unwrap_or(10),
+            "runtimeClassName": service.get("runtime").text().filter(|name| *name != "runc"),
+            "hostPID": service.get("pid").one_of(&["host"]).map(|_| true),
+            "hostIPC": service.get("ipc").one_of(&["host", "private", "shareable"]).map(|mode| mode == "host"),
+            "securityContext": pod_security(service),
+        });
+        self.add_health_check();
+    }
+
+    /// Returns the image if it comes from `build`.
+    pub fn add_image(&mut self) -> Option<String> {
+        let (build, image) = (self.service.get("build"), self.service.get("image"));
+        let policy = match self.service.get("pull_policy").one_of(&["always", "missing", "if_not_present", "never", "build"]) {
+            Some("always") => "Always",
+            Some("never" | "build") => "Never",
+            None if build.is_set() => "Never",
+            _ => "IfNotPresent",
+        };
+        let image = if build.is_set() { image } else { image.required() };
+        let is_valid = |name: &str| name.split([':', '/']).all(|part| !part.is_empty() && !part.contains(char::is_whitespace));
+        let name = image.parse("an image name", |name| is_valid(name).then(|| name.to_owned()));
+        let name = name.unwrap_or_else(|| format!("{}-{}", self.project.name, self.name.to_ascii_lowercase()));
+        self.service.ignore("build", &format!("Kontiki builds no images, and runs {name}"));
+        self.container["image"] = name.as_str().into();
+        self.container["imagePullPolicy"] = policy.into();
+        (build.is_set() && policy == "Never").then_some(name)
+    }
+
+    fn environment(&self) -> Variables {
+        let (files, outer) = (self.project.files, &self.project.variables);
+        let (mut found, mut own) = (Variables::new(), Variables::new());
+        let declared = self.service.get("environment").entries();
+        for (name, value) in &declared {
+            let value = value.text().or(outer.get(*name).map(String::as_str));
+            own.extend(value.map(|value| ((*name).to_owned(), value.to_owned())));
+        }
+        let visible: Variables = own.clone().into_iter().chain(outer.clone()).collect();
+        for file in self.service.get("env_file").items() {
+            let (is_required, is_raw) =
+                (file.get("required").flag().unwrap_or(true), file.get("format").one_of(&["raw"]).is_some());
+            let path = file.get("path").required().text().map(|path| self.project.path(path));
+            if let Some(path) = path.filter(|path| is_required || project::exists(files, path))
+                && let Some(bytes) = file.check(project::read(files, &path))
+            {
+                file.check(
+                    dotenv::parse(&bytes, is_raw, &visible, &mut found, file.report).with_context(|| path.display().to_string()),
+                );
+            }
+        }
+        found.retain(|name, _| declared.iter().all(|(declared, _)| *declared != name.as_str()));
+        found.extend(own);
+        found
+    }
+
+    fn add_health_check(&mut self) {
+        let check = self.service.get("healthcheck");
+        let test = check.get("test");
+        let words = test.value.as_str().map_or_else(|| test.texts(), |script| vec!["CMD-SHELL", script]);
+        let is_disabled = check.get("disable").is_true() || words.first() == Some(&"NONE");
+        if is_disabled || words.is_empty() {
+            check.skip();
+            if self.is_awaited(Condition::Healthy) || (check.is_set() && !is_disabled) {
+                check.warn("without a `test`, the service is healthy once it runs; an image's HEALTHCHECK has no effect");
+            }
+            return;
+        }
+        let shell: &[&str] = match words[..] {
+            ["CMD", _, ..] => &[],
+            ["CMD-SHELL", _, ..] => &["/bin/sh", "-c"],
+            _ => {
+                check.refuse("`test` must be a string, or a list of CMD or CMD-SHELL and a command");
+                return;
+            }
+        };
+        let command: Vec<String> = shell.iter().chain(&words[1..]).copied().map(literal).collect();
+        let seconds = |key: &str| check.get(key).seconds().filter(|seconds| *seconds > 0);
+        let (interval, timeout) = (seconds("interval").unwrap_or(HEALTH_SECONDS), seconds("timeout").unwrap_or(HEALTH_SECONDS));
+        let probe = |period: i32, failures: i32| json!({"exec": {"command": command}, "periodSeconds": period, "timeoutSeconds": timeout, "failureThreshold": failures});
+        // A container is never killed before its first success: a database may be initializing or recovering its volume.
+        self.container["startupProbe"] = probe(seconds("start_interval").unwrap_or(interval.min(5)), i32::MAX);
+        self.container["livenessProbe"] = probe(interval, check.get("retries").count().filter(|count| *count > 0).unwrap_or(3));
+        self.container["livenessProbe"]["initialDelaySeconds"] = seconds("start_period").into();
+    }
+}
+
+/// Protects text from the kubelet's expansion of `$(NAME)` and `$$`.
+fn literal(text: &str) -> String {
+    if text.contains("$(") || text.contains("$$") { text.replace('$', "$$") } else { text.to_owned() }
+}
+
+fn words(field: &Field<'_>) -> Option<Vec<String>> {
+    match field.value {
+        Value::Null => None,
+        Value::String(line) => Some(field.check(split(line))?.iter().map(String::as_str).map(literal).collect()),
+        _ => Some(field.texts().into_iter().map(literal).collect()),
+    }
+}
+
+/// Splits a command line as Compose does. Unlike in a shell, `#` starts no comment, and `\n` and `\t` are control characters.
+fn split(line: &str) -> Result<Vec<String>> {
+    let (mut words, mut word, mut quote, mut characters) = (Vec::new(), None::<String>, None::<char>, line.chars());
+    while let Some(character) = characters.next() {
+        match (quote, character) {
+            (None | Some('"'), '\\') => {
+                word.get_or_insert_default().push(match characters.next().context("ends in a backslash")? {
+                    'n' => '\n',
+                    't' => '\t',
+                    other => other,
+                })
+            }
+            (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
+            (None, '"' | '\'') => quote = Some(character),
+            // Compose silently drops the rest of the line.
+            (None, ';' | '&' | '|' | '<' | '>') => bail!("{character} needs a shell: write sh -c '...', or quote it"),
+            (Some(open), _) if open == character => (quote, word) = (None, Some(word.unwrap_or_default())),
+            _ => word.get_or_insert_default().push(character),
+        }
+    }
+    ensure!(quote.is_none(), "the closing quote is missing");
+    words.extend(word);
+    Ok(words)
+}
+
+fn resources(service: &Field<'_>) -> Value {
+    let cpus = |path: &str| {
+        let count =
+            service.get(path).parse("a number of CPUs", |text| text.parse::<f64>().ok().filter(|n| (0.0..1e6).contains(n)));
+        count.filter(|count| *count > 0.0).map(|count| format!("{}m", (count * 1000.0).round().max(1.0)))
+    };
+    let size = |path: &str| service.get(path).size();
+    let mut resources = json!({});
+    for (name, limit, request) in [
+        ("cpu", cpus("deploy.resources.limits.cpus").or(cpus("cpus")), cpus("deploy.resources.reservations.cpus")),
+        (
+            "memory",
+            size("deploy.resources.limits.memory").or(size("mem_limit")),
+            size("deploy.resources.reservations.memory").or(size("mem_reservation")),
+        ),
+    ] {
+        // Without a request, Kubernetes would reserve the whole limit.
+        resources["requests"][name] = request.or(limit.as_ref().map(|_| "0".to_owned())).into();
+        resources["limits"][name] = limit.into();
+    }
+    resources
+}
+
+fn id(text: &str) -> Option<u32> {
+    if text == "root" { Some(0) } else { text.parse().ok() }
+}
+
+fn security(service: &Field<'_>) -> Value {
+    let user = service.get("user").parse("a numeric UID or UID:GID, as in the image's /etc/passwd", |text| {
+        text.splitn(2, ':').map(id).collect::<Option<Vec<u32>>>()
+    });
+    let user = user.unwrap_or_default();
+    let capabilities = |key: &str| -> Vec<String> {
+        service.get(key).texts().iter().map(|name| name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned()).collect()
+    };
+    let mut context = json!({
+        "runAsUser": user.first(),
+        "runAsGroup": user.get(1),
+        "privileged": service.get("privileged").flag(),
+        "readOnlyRootFilesystem": service.get("read_only").flag(),
+        "capabilities": {"add": capabilities("cap_add"), "drop": capabilities("cap_drop")},
+        // Docker filters system calls by default, and Kubernetes does not.
+        "seccompProfile": {"type": "RuntimeDefault"},
+    });
+    for option in service.get("security_opt").items() {
+        let text = option.text().unwrap_or_default();
+        match text.split_once([':', '=']).unwrap_or((text, "true")) {
+            ("no-new-privileges", value @ ("true" | "false")) => context["allowPrivilegeEscalation"] = (value == "false").into(),
+            ("seccomp", "unconfined") => context["seccompProfile"]["type"] = "Unconfined".into(),
+            ("apparmor", "unconfined") => context["appArmorProfile"]["type"] = "Unconfined".into(),
+            ("apparmor", name) => context["appArmorProfile"] = json!({"type": "Localhost", "localhostProfile": name}),
+            ("label", _) => option.warn("has no effect: SELinux is not supported"),
+            _ => option.refuse("expected no-new-privileges, seccomp=unconfined or apparmor=PROFILE"),
+        }
+    }
+    context
+}
+
+fn pod_security(service: &Field<'_>) -> Value {
+    let groups: Vec<u32> = service.get("group_add").items().iter().filter_map(|group| group.parse("a numeric GID", id)).collect();
+    let mut context = json!({"supplementalGroups": groups});
+    for (name, value) in service.get("sysctls").entries() {
+        if !SAFE_SYSCTLS.split(' ').any(|safe| name.strip_prefix("net.ipv4.") == Some(safe)) {
+            value.refuse(
+                "needs allowedUnsafeSysctls on the nodes; remove it, and add it to the output of `kontiki compose convert`",
+            );
+        }
+        push(&mut context["sysctls"], json!({"name": name, "value": value.required().text()}));
+    }
+    context
+}

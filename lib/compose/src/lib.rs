@@ -1,0 +1,59 @@
+//! Reads Compose files as `docker compose config` does, and converts them to Kubernetes objects. All IO goes through [`Files`].
+//!
+//! Invariant: every key of an enabled service is converted, or causes a warning or an error. `field` records which keys were read.
+//!
+//! <https://github.com/compose-spec/compose-spec/blob/main/spec.md>
+
+mod container;
+mod dependencies;
+mod document;
+mod dotenv;
+mod field;
+mod interpolation;
+mod merge;
+mod mounts;
+mod network;
+mod plan;
+mod project;
+mod service;
+#[cfg(test)]
+mod tests;
+mod unsupported;
+mod workload;
+
+use std::{collections::BTreeMap, io, path::Path};
+
+pub use crate::{
+    dependencies::{Condition, Dependency},
+    plan::{Plan, Service},
+    project::{Options, Project},
+    service::object_name,
+};
+
+/// Label of every object of a project, except its Namespace.
+pub const PROJECT_LABEL: &str = "compose.kontiki.io/project";
+/// Label with the [`object_name`] of the service that an object belongs to. Claims belong to none.
+pub const SERVICE_LABEL: &str = "compose.kontiki.io/service";
+/// Annotation with a digest of the fields that cannot be updated. If it differs, the object must be recreated.
+pub const IMMUTABLE_ANNOTATION: &str = "compose.kontiki.io/immutable-fields";
+/// Largest file, or total size of a mounted directory, in bytes. It is the limit of a Secret.
+pub const BYTES_MAX: usize = 1 << 20;
+
+/// Environment variables by name.
+pub type Variables = BTreeMap<String, String>;
+
+/// A file of a bind mount.
+pub struct File {
+    /// Relative to the mounted directory; empty if the file itself is mounted.
+    pub path: String,
+    pub is_executable: bool,
+    pub contents: Vec<u8>,
+}
+
+/// The user's file system. Both methods fail beyond [`BYTES_MAX`].
+pub trait Files {
+    /// Reads a file, or standard input if the path is `-`.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+    /// Reads a regular file, or all files below a directory in a stable order.
+    fn tree(&self, path: &Path) -> io::Result<Vec<File>>;
+}

@@ -1,0 +1,237 @@
+//! A service's volumes, bind mounts, configs and secrets.
+//!
+//! Copied files are in objects named by their contents, so a change rolls the service out, and a rollback finds the old files.
+
+use anyhow::Context;
+use base64::{Engine, engine::general_purpose::STANDARD};
+use serde_json::{Value, json};
+
+use crate::{
+    SERVICE_LABEL,
+    field::{Field, quantity},
+    project,
+    service::{Builder, digest, is_dns_label, object_name, push},
+};
+
+/// The key of a config or secret in its object.
+const KEY: &str = "content";
+const SHARING_LABEL: &str = "compose.kontiki.io/shares-volumes";
+/// Directories whose copy would be useless.
+const LIVE_DIRECTORIES: [&str; 5] = ["/proc", "/sys", "/dev", "/var/log", "/var/lib/docker"];
+const HOST_PATH: &str = "remove it, and add a hostPath volume to the output of `kontiki compose convert`";
+
+impl<'a> Builder<'a> {
+    pub fn add_mounts(&mut self) {
+        let service = self.service;
+        for entry in service.get("volumes").items() {
+            entry.ignore("bind consistency", "files are copied into the cluster");
+            let mut mount = json!({"mountPath": target(&entry), "readOnly": entry.get("read_only").is_true().then_some(true)});
+            let source = match entry.get("type").required().one_of(&["volume", "bind", "tmpfs"]) {
+                Some("volume") => self.volume(&entry, &mut mount),
+                Some("bind") => self.bind(&entry, &mut mount),
+                Some(_) => {
+                    entry.ignore("tmpfs.mode", "every user can write");
+                    Some(memory(entry.get("tmpfs.size").size()))
+                }
+                None => {
+                    entry.skip();
+                    None
+                }
+            };
+            if let Some(source) = source {
+                self.mount(source, mount);
+            }
+        }
+        for entry in service.get("tmpfs").items() {
+            let mut parts = entry.text().unwrap_or_default().split([':', ',']);
+            let (path, mut size) = (parts.next(), None);
+            for option in parts {
+                match option.strip_prefix("size=").and_then(quantity) {
+                    None => entry.warn(format!("the option {option} has no effect")),
+                    limit => size = limit,
+                }
+            }
+            self.mount(memory(size), json!({"mountPath": path}));
+        }
+        if let Some(size) = service.get("shm_size").size() {
+            self.mount(memory(Some(size)), json!({"mountPath": "/dev/shm"}));
+        }
+        for (section, kind) in [("configs", "ConfigMap"), ("secrets", "Secret")] {
+            for entry in service.get(section).items() {
+                let mount = json!({"mountPath": target(&entry), "subPath": KEY, "readOnly": true});
+                if let Some(source) = self.grant(&entry, section, kind) {
+                    self.mount(source, mount);
+                }
+            }
+        }
+    }
+
+    fn mount(&mut self, mut source: Value, mut mount: Value) {
+        // A pod lists a claim once, however often it is mounted. Each temporary directory is a volume of its own.
+        let identity = if source["emptyDir"].is_null() { &source } else { &mount };
+        source["name"] = format!("volume-{}", digest(identity)).into();
+        mount["name"] = source["name"].clone();
+        let volumes = &mut self.pod["spec"]["volumes"];
+        if !volumes.as_array().is_some_and(|volumes| volumes.contains(&source)) {
+            push(volumes, source);
+        }
+        push(&mut self.container["volumeMounts"], mount);
+    }
+
+    /// The key and the top-level definition that an entry's `source` refers to.
+    fn definition(&self, entry: &Field<'a>, section: &str) -> Option<(&'a str, Field<'a>)> {
+        let (key, definitions) = (entry.get("source").required().text()?, self.root.get(section));
+        if definitions.value.get(key).is_none() {
+            entry.refuse(format!("{key:?} is not defined in the top-level `{section}`"));
+            return None;
+        }
+        Some((key, definitions.entry(key)))
+    }
+
+    fn volume(&mut self, entry: &Field<'a>, mount: &mut Value) -> Option<Value> {
+        mount["subPath"] = entry.get("volume.subpath").text().into();
+        entry.ignore("volume.labels", "Docker's volume labels are not stored");
+        if entry.get("volume.nocopy").flag() == Some(false) {
+            entry.ignore("volume.nocopy", "a new volume is empty");
+        }
+        if !entry.get("source").is_set() {
+            entry.warn("an anonymous volume lasts only as long as its container; name it to keep its data");
+            // A mount would hide the image's files.
+            return self.service.get("read_only").is_true().then(|| json!({"emptyDir": {}}));
+        }
+        let (key, definition) = self.definition(entry, "volumes")?;
+        let (given, is_external) = identify(key, &definition);
+        let name = object_name(given);
+        let others = self.root.get("volumes").entries();
+        let collides =
+            others.iter().map(|(key, other)| identify(key, other).0).any(|other| other != given && object_name(other) == name);
+        if collides || !is_dns_label(&name) {
+            definition.refuse(format!("its claim's name {name:?} is invalid, or also that of another volume; rename it"));
+        }
+        let remedy = "create a PersistentVolumeClaim for that storage, and set `external: true`";
+        definition.forbid("driver_opts", remedy);
+        if definition.get("driver").text() != Some("local") {
+            definition.forbid("driver", remedy);
+        }
+        definition.ignore("labels", "Docker's volume labels are not stored");
+        definition.refuse_unread();
+        let mut claim = self.object("v1", "PersistentVolumeClaim", &name);
+        claim["metadata"]["labels"][SERVICE_LABEL] = Value::Null;
+        claim["spec"] = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+        let list = if is_external { &mut self.external } else { &mut self.objects };
+        list.push(claim);
+        self.colocate(key);
+        Some(json!({"persistentVolumeClaim": {"claimName": name}}))
+    }
+
+    /// Keeps the services that share volumes on one node. A pod cannot mount the local volumes of two nodes.
+    fn colocate(&mut self, volume: &str) {
+        let others = self.all.iter().filter(|other| other.name != self.name);
+        if others.flat_map(|other| other.field.get("volumes").items()).any(|entry| entry.value["source"] == volume) {
+            self.pod["metadata"]["labels"][SHARING_LABEL] = "true".into();
+            let term =
+                json!({"labelSelector": {"matchLabels": {SHARING_LABEL: "true"}}, "topologyKey": "kubernetes.io/hostname"});
+            self.pod["spec"]["affinity"]["podAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] =
+                json!([{"weight": 100, "podAffinityTerm": term}]);
+        }
+    }
+
+    /// Copies the files into a Secret, because they may be keys.
+    fn bind(&mut self, entry: &Field<'a>, mount: &mut Value) -> Option<Value> {
+        let source = entry.get("source").required().text()?;
+        let path = self.project.path(source);
+        let refusal = if path.ends_with("docker.sock") {
+            Some("a cluster has no Docker engine; remove the mount or the service".to_owned())
+        } else if source.is_empty() || path.parent().is_none() || LIVE_DIRECTORIES.iter().any(|live| path.starts_with(live)) {
+            Some(format!("{source:?} cannot be copied into the cluster; {HOST_PATH}"))
+        } else if mount["readOnly"].is_null() {
+            Some(format!("the bind mount of {source} is writable; add :ro to copy it into the cluster, or use a named volume"))
+        } else {
+            None
+        };
+        if let Some(refusal) = refusal {
+            entry.refuse(refusal);
+            return None;
+        }
+        let context = || format!("cannot copy {} (use a named volume, or put it in the image)", path.display());
+        let (mut data, mut items) = (json!({}), Vec::new());
+        for (index, file) in entry.check(self.project.files.tree(&path).with_context(context))?.iter().enumerate() {
+            let (key, mode) = (format!("file-{index}"), if file.is_executable { 0o555 } else { 0o444 });
+            data[&key] = STANDARD.encode(&file.contents).into();
+            mount["subPath"] = file.path.is_empty().then_some(KEY).into();
+            items.push(json!({"key": key, "path": mount["subPath"].as_str().unwrap_or(&file.path), "mode": mode}));
+        }
+        Some(json!({"secret": {"secretName": self.store("Secret", "data", data), "items": items}}))
+    }
+
+    /// Adds an object with `data` in `field`, and returns its name.
+    fn store(&mut self, kind: &str, field: &str, data: Value) -> String {
+        let name = format!("{}-{}", object_name(self.name), digest(&data));
+        let mut object = self.object("v1", kind, &name);
+        object[field] = data;
+        self.objects.push(object);
+        name
+    }
+
+    /// The volume of a config or a secret.
+    fn grant(&mut self, entry: &Field<'a>, section: &str, kind: &str) -> Option<Value> {
+        let mut mode = entry.get("mode").parse("an octal mode such as 0440", file_mode).unwrap_or(0o444);
+        if entry.present("uid gid").iter().any(|id| id.text() != Some("0")) {
+            entry.ignore("uid gid", "the file belongs to root, and every user in the container can read it");
+            mode |= 0o444;
+        }
+        let (key, definition) = self.definition(entry, section)?;
+        definition.forbid("driver driver_opts template_driver", "use `file` or `environment`");
+        definition.ignore("labels", "they are not stored");
+        let ((name, is_external), sources) = (identify(key, &definition), definition.present("file environment content"));
+        definition.refuse_unread();
+        let name = match (&sources[..], is_external) {
+            ([], true) => {
+                let mut object = self.object("v1", kind, &object_name(name));
+                object["data"][KEY] = "".into();
+                self.external.push(object);
+                object_name(name)
+            }
+            ([_], false) => {
+                let bytes = self.contents(&definition)?;
+                match (kind, str::from_utf8(&bytes)) {
+                    ("Secret", _) => self.store(kind, "data", json!({KEY: STANDARD.encode(&bytes)})),
+                    (_, Ok(text)) => self.store(kind, "data", json!({KEY: text})),
+                    (_, Err(_)) => self.store(kind, "binaryData", json!({KEY: STANDARD.encode(&bytes)})),
+                }
+            }
+            _ => {
+                definition.refuse("needs exactly one of file, environment, content and external");
+                return None;
+            }
+        };
+        let (source, field) = if kind == "Secret" { ("secret", "secretName") } else { ("configMap", "name") };
+        Some(json!({source: {field: name, "items": [{"key": KEY, "path": KEY, "mode": mode}]}}))
+    }
+
+    fn contents(&self, definition: &Field<'a>) -> Option<Vec<u8>> {
+        if let Some(path) = definition.get("file").text() {
+            return definition.check(project::read(self.project.files, &self.project.path(path)));
+        }
+        let variable = definition.get("environment").parse("a variable that is set", |name| self.project.variables.get(name));
+        variable.map(String::as_str).or(definition.get("content").text()).map(Vec::from)
+    }
+}
+
+/// The name of a top-level definition, and whether it is external.
+fn identify<'a>(key: &'a str, definition: &Field<'a>) -> (&'a str, bool) {
+    let (name, external) = (definition.get("name").text().unwrap_or(key), definition.get("external"));
+    if external.value.is_object() { (external.get("name").text().unwrap_or(name), true) } else { (name, external.is_true()) }
+}
+
+fn target<'a>(entry: &Field<'a>) -> Option<&'a str> {
+    entry.get("target").required().parse("an absolute path", |path| path.starts_with('/').then_some(path))
+}
+
+fn memory(size: Option<String>) -> Value {
+    json!({"emptyDir": {"medium": "Memory", "sizeLimit": size}})
+}
+
+fn file_mode(text: &str) -> Option<u32> {
+    u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777)
+}

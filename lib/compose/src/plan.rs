@@ -1,0 +1,123 @@
+//! Converts a project to its objects, in the order in which its services start.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+
+use crate::{
+    Condition, Dependency, Project, dependencies,
+    field::Field,
+    network::Claimed,
+    service::{Builder, digest, is_dns_label, object_name, prune},
+    unsupported,
+};
+
+/// Leaves room for the suffixes of a service's objects and pods.
+const NAME_MAX: usize = 52;
+
+/// The objects of a project.
+#[derive(Debug, Default)]
+pub struct Plan {
+    pub namespace: Value,
+    /// Claims, Secrets, ConfigMaps and Services.
+    pub objects: Vec<Value>,
+    /// Each after its dependencies.
+    pub services: Vec<Service>,
+    /// The [`object_name`] of every service in the files, whatever its profiles.
+    pub defined: Vec<String>,
+    /// Objects that must exist, with the keys of `data` that they must have.
+    pub external: Vec<Value>,
+    pub warnings: BTreeSet<String>,
+}
+
+/// An enabled service.
+#[derive(Debug)]
+pub struct Service {
+    /// As written in the file.
+    pub name: String,
+    /// A Deployment, DaemonSet or Job.
+    pub workload: Value,
+    pub dependencies: Vec<Dependency>,
+    /// The state in which the service is up.
+    pub goal: Condition,
+    /// The image of `build`, which the user has to import.
+    pub built_image: Option<String>,
+    /// Whether a port is published on loopback only, which holds only in a local cluster.
+    pub needs_loopback: bool,
+}
+
+impl Project<'_> {
+    /// The error lists every refused key.
+    pub fn plan(self, namespace: &str) -> Result<Plan> {
+        let model = self.model()?;
+        let root = Field::root(&model, &self.report);
+        unsupported::check_top_level(&root);
+        let mut plan = Plan {
+            namespace: json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}),
+            defined: object_names(&root.get("services")),
+            ..Plan::default()
+        };
+        let mut claimed = Claimed { names: plan.defined.iter().cloned().collect(), ports: BTreeSet::new() };
+        let all = dependencies::order(&root.get("services"), &self.profiles);
+        for enabled in &all {
+            let mut builder = Builder {
+                project: &self,
+                namespace,
+                root: &root,
+                all: &all,
+                service: &enabled.field,
+                name: enabled.name,
+                container: Value::Null,
+                pod: Value::Null,
+                objects: Vec::new(),
+                external: Vec::new(),
+            };
+            let service = convert(&mut builder, &enabled.dependencies, &plan.services, &mut claimed);
+            plan.services.push(service);
+            plan.external.extend(builder.external);
+            for mut object in builder.objects {
+                prune(&mut object);
+                if !plan.objects.contains(&object) {
+                    plan.objects.push(object);
+                }
+            }
+        }
+        let errors = Vec::from_iter(self.report.errors.take());
+        ensure!(errors.is_empty(), "the project {} cannot be converted:\n  {}", self.name, errors.join("\n  "));
+        plan.warnings = self.report.warnings.take();
+        Ok(plan)
+    }
+}
+
+fn convert(builder: &mut Builder<'_>, dependencies: &[Dependency], earlier: &[Service], claimed: &mut Claimed) -> Service {
+    builder.add_container();
+    let built_image = builder.add_image();
+    builder.add_mounts();
+    builder.add_resolver();
+    let followed = earlier.iter().filter(|other| dependencies.iter().any(|on| on.restarts && on.service == other.name));
+    let templates: Vec<&Value> = followed.map(|other| &other.workload["spec"]["template"]).collect();
+    if !templates.is_empty() {
+        builder.pod["metadata"]["annotations"]["compose.kontiki.io/dependencies"] = digest(&json!(templates)).into();
+    }
+    let (workload, goal) = builder.workload();
+    let needs_loopback = builder.add_services(&workload, claimed);
+    unsupported::check_service(builder.service);
+    Service { name: builder.name.to_owned(), workload, dependencies: dependencies.to_vec(), goal, built_image, needs_loopback }
+}
+
+fn object_names(services: &Field<'_>) -> Vec<String> {
+    let mut names = Vec::new();
+    for (key, service) in services.entries() {
+        let name = object_name(key);
+        if !is_dns_label(&name) || name.len() > NAME_MAX {
+            service.refuse(format!("a name has up to {NAME_MAX} letters and digits, with - or _ between them"));
+        } else if names.contains(&name) {
+            service.refuse(format!("another service also becomes {name}; rename one"));
+        } else if key.contains('.') {
+            service.warn(format!("other services must call it {name}"));
+        }
+        names.push(name);
+    }
+    names
+}

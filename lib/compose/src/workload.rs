@@ -1,0 +1,174 @@
+//! Chooses a service's workload from `restart` and `deploy`, with its update strategy and placement.
+
+use serde_json::{Value, json};
+
+use crate::{
+    Condition, IMMUTABLE_ANNOTATION,
+    field::Field,
+    service::{Builder, annotations, digest, object_name, prune, push},
+};
+
+const HOSTNAME: &str = "kubernetes.io/hostname";
+const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Restart {
+    Never,
+    /// With the maximum number of attempts.
+    OnFailure(Option<i32>),
+    Always,
+}
+
+impl Builder<'_> {
+    /// Consumes the pod and the container. Also returns the state in which the service is up.
+    pub fn workload(&mut self) -> (Value, Condition) {
+        let (deploy, name, restart) = (self.service.get("deploy"), object_name(self.name), restart(self.service));
+        let mode = deploy.get("mode").one_of(&["replicated", "global", "replicated-job"]);
+        let replicas = deploy.get("replicas").count().or(self.service.get("scale").count()).unwrap_or(1);
+        let (is_global, completes) =
+            (mode == Some("global"), mode == Some("replicated-job") || self.is_awaited(Condition::Completed));
+        let is_job = completes || restart == Some(Restart::Never);
+        if is_global && (is_job || self.has_claims()) {
+            deploy.get("mode").refuse("a global service must keep running, and cannot have named volumes; use `replicas`");
+        }
+        self.add_placement(&deploy.get("placement"), is_global);
+        let mut workload = match (is_job, is_global) {
+            (true, _) => self.object("batch/v1", "Job", &name),
+            (false, true) => self.object("apps/v1", "DaemonSet", &name),
+            (false, false) => self.object("apps/v1", "Deployment", &name),
+        };
+        workload["metadata"]["annotations"] = annotations(&deploy, "labels");
+        if is_job {
+            deploy.ignore("update_config", "a Job is replaced as a whole");
+            let (policy, retries) = match restart {
+                None | Some(Restart::Never) => ("Never", 0),
+                Some(Restart::OnFailure(Some(attempts))) => ("OnFailure", attempts),
+                Some(_) => ("OnFailure", i32::MAX),
+            };
+            self.pod["spec"]["restartPolicy"] = policy.into();
+            workload["spec"] = json!({"completions": replicas, "parallelism": replicas, "backoffLimit": retries});
+        } else {
+            if matches!(restart, Some(Restart::OnFailure(_))) {
+                self.service.warn("is restarted after every exit; for a task that ends, set `deploy.mode: replicated-job`");
+            }
+            workload["spec"]["selector"]["matchLabels"] = self.labels();
+            self.add_strategy(&mut workload, (!is_global).then_some(replicas));
+        }
+        push(&mut self.pod["spec"]["containers"], self.container.take());
+        workload["spec"]["template"] = self.pod.take();
+        prune(&mut workload);
+        if is_job {
+            workload["metadata"]["annotations"][IMMUTABLE_ANNOTATION] = digest(&workload["spec"]).into();
+        }
+        (workload, if completes { Condition::Completed } else { Condition::Healthy })
+    }
+
+    fn has_claims(&self) -> bool {
+        self.objects.iter().chain(&self.external).any(|object| object["kind"] == "PersistentVolumeClaim")
+    }
+
+    /// `replicas` is `None` for a DaemonSet.
+    fn add_strategy(&self, workload: &mut Value, replicas: Option<i32>) {
+        let update = self.service.get("deploy.update_config");
+        let starts_first = update.get("order").one_of(&["stop-first", "start-first"]) == Some("start-first");
+        let step = match update.get("parallelism").count().unwrap_or(1) {
+            0 => json!("100%"),
+            count => json!(count),
+        };
+        let (surge, unavailable) = if starts_first { (step, json!(0)) } else { (json!(0), step) };
+        let rolling = json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
+        workload["spec"]["minReadySeconds"] = update.get("delay").seconds().into();
+        let Some(replicas) = replicas else {
+            self.service.ignore("scale deploy.replicas", "a global service runs once on each node");
+            update.ignore("failure_action monitor", "a failed update of a global service pauses");
+            workload["spec"]["updateStrategy"] = rolling;
+            return;
+        };
+        workload["spec"]["replicas"] = replicas.into();
+        // Only Recreate waits until the old container has exited, so that a volume never has a second writer.
+        workload["spec"]["strategy"] = if replicas <= 1 && !starts_first { json!({"type": "Recreate"}) } else { rolling };
+        match update.get("failure_action").one_of(&["pause", "continue", "rollback"]) {
+            Some("rollback") => {
+                let annotations = &mut workload["metadata"]["annotations"];
+                annotations["kontiki.io/rollback-on-failure"] = "true".into();
+                annotations["kontiki.io/rollback-stabilization-seconds"] =
+                    update.get("monitor").seconds().map(|n| n.to_string()).into();
+            }
+            Some("continue") => update.ignore("failure_action monitor", "a failed update pauses"),
+            _ => update.ignore("monitor", "it needs `failure_action: rollback`"),
+        }
+    }
+
+    fn add_placement(&mut self, placement: &Field<'_>, is_global: bool) {
+        let selector = json!({"matchLabels": self.labels()});
+        let pod = &mut self.pod["spec"];
+        let expected = "node.role, node.hostname, node.platform.os, node.platform.arch or node.labels.KEY, with == or !=";
+        let rules: Vec<Value> =
+            placement.get("constraints").items().iter().filter_map(|rule| rule.parse(expected, constraint)).collect();
+        // Swarm runs services on managers too.
+        if is_global
+            || rules.iter().any(|rule| rule["operator"] == "Exists" || (rule["key"] == HOSTNAME && rule["operator"] == "In"))
+        {
+            pod["tolerations"] = json!([{"key": CONTROL_PLANE, "operator": "Exists", "effect": "NoSchedule"}]);
+        }
+        if !rules.is_empty() {
+            pod["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"] = json!([{"matchExpressions": rules}]);
+        }
+        for preference in placement.get("preferences").items() {
+            let key = preference.get("spread").required().parse("node.labels.KEY", node_label);
+            let spread =
+                json!({"topologyKey": key, "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": selector});
+            push(&mut pod["topologySpreadConstraints"], spread);
+        }
+        match placement.get("max_replicas_per_node").count() {
+            Some(1) => {
+                pod["affinity"]["podAntiAffinity"][REQUIRED] = json!([{"labelSelector": selector, "topologyKey": HOSTNAME}])
+            }
+            _ => placement.ignore("max_replicas_per_node", "only 1 is enforced; the scheduler spreads replicas over the nodes"),
+        }
+    }
+}
+
+/// `deploy.restart_policy` takes precedence over `restart`.
+fn restart(service: &Field<'_>) -> Option<Restart> {
+    let short = service.get("restart").parse("no, always, unless-stopped or on-failure[:N]", |text| match text {
+        "no" => Some(Restart::Never),
+        "always" | "unless-stopped" => Some(Restart::Always),
+        "on-failure" => Some(Restart::OnFailure(None)),
+        _ => Some(Restart::OnFailure(Some(text.strip_prefix("on-failure:")?.parse().ok()?))),
+    });
+    let policy = service.get("deploy.restart_policy");
+    let attempts = policy.get("max_attempts").count().filter(|attempts| *attempts > 0);
+    match (policy.get("condition").one_of(&["none", "on-failure", "any"]), attempts) {
+        (Some("none"), _) => Some(Restart::Never),
+        (Some("on-failure"), _) | (_, Some(_)) => Some(Restart::OnFailure(attempts)),
+        (Some(_), None) => Some(Restart::Always),
+        (None, None) => short,
+    }
+}
+
+fn node_label(attribute: &str) -> Option<&str> {
+    match attribute {
+        "node.hostname" => Some(HOSTNAME),
+        "node.platform.os" => Some("kubernetes.io/os"),
+        "node.platform.arch" => Some("kubernetes.io/arch"),
+        _ => attribute.strip_prefix("node.labels."),
+    }
+}
+
+fn constraint(text: &str) -> Option<Value> {
+    let is_equal = text.contains("==");
+    let (attribute, value) = text.split_once(if is_equal { "==" } else { "!=" })?;
+    let value = match (attribute.trim(), value.trim()) {
+        ("node.role", role @ ("manager" | "worker")) => {
+            let operator = if is_equal == (role == "manager") { "Exists" } else { "DoesNotExist" };
+            return Some(json!({"key": CONTROL_PLANE, "operator": operator}));
+        }
+        ("node.platform.arch", "x86_64") => "amd64",
+        ("node.platform.arch", "aarch64") => "arm64",
+        (_, value) => value,
+    };
+    let (key, operator) = (node_label(attribute.trim())?, if is_equal { "In" } else { "NotIn" });
+    Some(json!({"key": key, "operator": operator, "values": [value]}))
+}
