@@ -115,10 +115,16 @@ impl Zone<'_> {
 
     fn service(&self, rest: &[&str], namespace: &str, kind: Kind) -> Answer {
         let find = |name: &str| self.index.service(&(namespace.to_owned(), name.to_owned()));
+        // The name of a Compose service may contain underscores, which its Service has as hyphens.
+        let find_composed = |name: &str| {
+            find(&name.replace('_', "-")).filter(|service| service.metadata.labels.contains_key("compose.kontiki.io/project"))
+        };
         match rest {
             [] if self.index.has_namespace(namespace) => Answer::Found(Vec::new()),
             [] => Answer::NoSuchName,
-            [name] => find(name).map_or(Answer::NoSuchName, |service| self.of_service(service, kind)),
+            [name] => {
+                find(name).or_else(|| find_composed(name)).map_or(Answer::NoSuchName, |service| self.of_service(service, kind))
+            }
             // `_protocol.service` is an empty non-terminal: it exists but has no records.
             [protocol, name] if protocol.starts_with('_') => {
                 find(name).map_or(Answer::NoSuchName, |service| of_protocol(service, &protocol[1..]))
