@@ -32,8 +32,23 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Service {
+    metadata: Metadata,
     pub spec: Spec,
     pub status: Status,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Metadata {
+    annotations: Annotations,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Annotations {
+    /// `true` serves the Service's own ports on 127.0.0.1 too.
+    #[serde(rename = "kontiki.io/localhost")]
+    localhost: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -172,7 +187,8 @@ async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) ->
 fn forwarded_ports<'a>(services: impl Iterator<Item = &'a Service>, range: Range) -> ForwardedPorts {
     let mut entrances = ForwardedPorts::default();
     for service in services {
-        let addresses: Vec<Ipv4Addr> = range.own(service).collect();
+        let localhost = (service.metadata.annotations.localhost == "true").then_some(Ipv4Addr::LOCALHOST);
+        let addresses: Vec<Ipv4Addr> = range.own(service).chain(localhost).collect();
         for (protocol, port, node_port) in service.spec.node_ports() {
             let at = |address: Ipv4Addr, port| ForwardedPort { protocol, address: SocketAddr::from((address, port)), node_port };
             entrances.all.insert(at(Ipv4Addr::LOCALHOST, node_port));
