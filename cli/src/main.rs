@@ -108,6 +108,12 @@ enum Command {
     /// Run as the containerd of a node
     #[command(hide = true)]
     NodeContainerd(commands::node::Containerd),
+    /// Run as the ingress proxy of a node
+    #[command(hide = true)]
+    NodeIngress {
+        /// Path of the control socket
+        socket: std::path::PathBuf,
+    },
     /// Run as the init of a node
     #[command(hide = true)]
     NodeInit(commands::node::Init),
@@ -206,6 +212,7 @@ fn main() -> ExitCode {
         Command::Supervise(arguments) => commands::supervise::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::NodeLaunch(Launch { node, open_files }) => kontiki_local::launch::run(&node.cluster, &node.node, open_files),
         Command::NodeContainerd(arguments) => commands::node::containerd(&arguments),
+        Command::NodeIngress { socket } => commands::ingress::run(&socket).map(|()| ExitCode::SUCCESS),
         Command::NodeInit(arguments) => commands::node::init(arguments, &Cli::command()),
     };
     result.unwrap_or_else(|error| fail(&error))

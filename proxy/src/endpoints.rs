@@ -63,8 +63,19 @@ pub fn of<'a>(
     node: &Node,
     unreachable: &Unreachable,
 ) -> Endpoints {
+    including_headless(slices.filter(|slice| !slice.is_headless()), port, family, node, unreachable)
+}
+
+/// Like [`of`], but also for a headless Service.
+pub(crate) fn including_headless<'a>(
+    slices: impl Iterator<Item = &'a Arc<Slice>>,
+    port: &ServicePort,
+    family: Family,
+    node: &Node,
+    unreachable: &Unreachable,
+) -> Endpoints {
     let mut all: Vec<(&Endpoint, Target)> = Vec::new();
-    for slice in slices.filter(|slice| slice.address_type == family.address_type() && !slice.is_headless()) {
+    for slice in slices.filter(|slice| slice.address_type == family.address_type()) {
         let protocol = |own: &str| own == port.protocol || (own.is_empty() && port.protocol == "TCP");
         let number = slice.ports.iter().find(|own| own.name == port.name && protocol(&own.protocol));
         let Some(number) = number.and_then(|own| own.port) else { continue };

@@ -24,6 +24,8 @@ pub enum Part {
     DnsConfiguration,
     /// The failure detector's sockets.
     Detector,
+    /// The ingress proxy's process and ports.
+    Ingress,
 }
 
 /// The error of each part whose last attempt failed. Clones share the state.

@@ -98,7 +98,11 @@ impl Index {
     pub fn set_unreachable(&mut self, unreachable: Arc<Unreachable>) -> Vec<Key> {
         let previous = std::mem::replace(&mut self.unreachable, unreachable);
         let has_changed = |endpoint: &Endpoint| previous.includes(endpoint) != self.unreachable.includes(endpoint);
-        self.keys().filter(|key| self.slices_of(key).flat_map(|slice| &slice.endpoints).any(has_changed)).cloned().collect()
+        self.slices
+            .keys()
+            .filter(|key| self.slices_of(key).flat_map(|slice| &slice.endpoints).any(has_changed))
+            .cloned()
+            .collect()
     }
 
     /// The nodes whose endpoints get no new connections.

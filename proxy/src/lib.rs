@@ -16,6 +16,7 @@ pub mod flushes;
 pub mod health;
 mod http;
 pub mod index;
+pub mod ingress;
 pub mod model;
 mod nft;
 pub mod policies;
@@ -91,7 +92,7 @@ pub enum Error {
     Dns { address: Ipv4Addr, message: String },
 }
 
-/// Runs the Service proxy, policy enforcement and DNS until `cancel` fires. The rules stay in the kernel afterwards, so
+/// Runs the Service proxy, policy enforcement, DNS and ingress until `cancel` fires. The rules stay in the kernel afterwards, so
 /// connections are not interrupted.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(all_parts(options, cancel))
@@ -111,5 +112,5 @@ async fn all_parts(options: Options, cancel: CancellationToken) {
             None => nft::delete_tables(policies::name).await,
         }
     };
-    tokio::join!(proxier.run(&cancel), policies, names);
+    tokio::join!(proxier.run(&cancel), policies, names, ingress::run(&options, proxier.caches(), &cancel));
 }

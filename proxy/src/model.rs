@@ -12,6 +12,16 @@ pub struct Meta {
     pub deletion_timestamp: Option<String>,
     pub namespace: String,
     pub labels: BTreeMap<String, String>,
+    #[serde(skip_serializing)]
+    pub annotations: Annotations,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Annotations {
+    /// [`kontiki_routes::PORTS_ANNOTATION`] of a Node.
+    #[serde(rename = "kontiki.io/ingress-ports")]
+    pub ingress_ports: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -26,6 +26,7 @@ use crate::{
     health::{Checks, Ports},
     http,
     index::{Index, Key},
+    ingress,
     model::{Node, Service, ServicePort, Slice},
     nft,
     reserved::Reserved,
@@ -45,13 +46,14 @@ struct PendingChanges {
     /// Changed Services. Its size is bounded by the number of Services.
     dirty: Mutex<BTreeSet<Key>>,
     notify: Notify,
+    ingress: Arc<ingress::Changes>,
     status: Arc<Status>,
 }
 
 impl PendingChanges {
     fn of(&self, keys: impl IntoIterator<Item = Key>) {
         self.status.queued(Timestamp::now());
-        self.dirty.lock().extend(keys);
+        self.dirty.lock().extend(keys.into_iter().inspect(|key| self.ingress.of_service(key)));
         self.notify.notify_one();
     }
 }
@@ -151,6 +153,11 @@ impl Proxier {
             dns_address: options.serves_dns.then_some(options.dns_address.into()),
             loopback_load_balancers: options.loopback_load_balancers.filter(|_| options.proxies_services),
         }
+    }
+
+    pub(crate) fn caches(&self) -> ingress::Caches {
+        let (index, changes) = (Arc::clone(&self.index), Arc::clone(&self.pending.ingress));
+        ingress::Caches { index, changes, slices: self.slices.clone(), node: self.node.clone() }
     }
 
     fn node_context(&self) -> NodeContext {

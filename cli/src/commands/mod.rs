@@ -9,6 +9,7 @@ pub mod dashboard;
 pub mod doctor;
 pub mod down;
 pub mod image;
+pub mod ingress;
 pub mod install;
 mod join_flags;
 pub mod list;

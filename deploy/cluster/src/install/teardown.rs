@@ -107,6 +107,7 @@ fn lock(directory: &Path) -> Result<Option<File>> {
 async fn remove_node(layout: &Layout, state: Option<&State>, progress: Progress) -> Result<()> {
     let health = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, HEALTH_PORT).into(), Duration::from_secs(1));
     ensure!(health.is_err(), "another kubelet listens on port {HEALTH_PORT} and may own the containers; stop it first");
+    kontiki_proxy::ingress::stop(&layout.run_dir).await;
     containers::terminate(layout).await?;
     // CNI DEL can fail if the network plugin is already uninstalled; that must not prevent removing the node.
     for error in cni::Manager::open(&layout.agent_dir(), cni::DEFAULT_TIMEOUT, None).delete_due().await {

@@ -29,7 +29,9 @@ pub const POD_NETWORK: &str = "PodNetworkFailing";
 pub const DETECTOR: &str = "FailureDetectorFailing";
 pub const APPARMOR: &str = "AppArmorUnavailable";
 pub const REVOCATIONS: &str = "RevocationsNotSaved";
-const ALL: [&str; 10] = [APPARMOR, DETECTOR, POD_NETWORK, SERVICES, POLICIES, DNS, DNS_CONFIGURATION, RENEWAL, DISK, REVOCATIONS];
+pub const INGRESS: &str = "IngressFailing";
+const ALL: [&str; 11] =
+    [INGRESS, APPARMOR, DETECTOR, POD_NETWORK, SERVICES, POLICIES, DNS, DNS_CONFIGURATION, RENEWAL, DISK, REVOCATIONS];
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Resync intervals with and without active failures. The Node may have been recreated or restored from a backup.
@@ -93,6 +95,7 @@ impl Reporter {
             Part::Base(_) | Part::Rejected(_) | Part::Services(_) => (SERVICES, error),
             Part::Policies => (POLICIES, error),
             Part::Detector => (DETECTOR, error),
+            Part::Ingress => (INGRESS, error),
             Part::DnsServer => (DNS, error),
             Part::DnsConfiguration => (DNS_CONFIGURATION, error),
         });

@@ -15,7 +15,7 @@ const EXPIRY_WARNING: SignedDuration = SignedDuration::from_hours(7 * 24);
 const DRAIN: &str =
     "fix the cause, which the node notices by itself; until then `kontiki drain NODE --ignore-daemonsets` moves its pods";
 /// The conditions that are a problem when they are true: type, description and remedy.
-const CONDITIONS: [(&str, &str, &str); 11] = [
+const CONDITIONS: [(&str, &str, &str); 12] = [
     (conditions::APPARMOR, "pods that request AppArmor run unconfined", "install apparmor_parser, then recreate the pods"),
     (conditions::DETECTOR, "the node cannot detect failed nodes", "stop the program that has the port"),
     (
@@ -32,6 +32,11 @@ const CONDITIONS: [(&str, &str, &str); 11] = [
         conditions::DNS_CONFIGURATION,
         "the DNS server cannot apply its ConfigMap",
         "correct it, or return to the defaults with `kontiki delete configmap kube-dns -n kube-system`",
+    ),
+    (
+        conditions::INGRESS,
+        "the ingress proxy does not serve all routes",
+        "free the port or fix the error, or move the routes to another port or class; `kontiki get ingress -A` lists Ingresses",
     ),
     (conditions::REVOCATIONS, "cannot save the list of revoked certificates", "make its data directory writable"),
     (conditions::RENEWAL, "cannot renew its certificate", "fix the cause, then run `kontiki cert rotate`"),

@@ -1,0 +1,33 @@
+//! Publishes on the Node which ingress ports it serves.
+
+use std::collections::BTreeSet;
+
+use kontiki_api::resources::NODES;
+use kontiki_client::{Patch, reflector::Reflector};
+use kontiki_routes::{ADDRESS_ANNOTATION, PORTS_ANNOTATION};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use crate::{Options, model::Node};
+
+/// `served` is `None` while it is unknown. Never returns.
+pub async fn publish(options: &Options, nodes: &Reflector<Node>, mut served: watch::Receiver<Option<BTreeSet<u16>>>) {
+    loop {
+        let ports = served.borrow_and_update().as_ref().map(|ports| Vec::from_iter(ports.iter().map(u16::to_string)).join(","));
+        if let Some((ports, node)) = ports.zip(nodes.get("", &options.node_name))
+            && ports != node.metadata.annotations.ingress_ports
+        {
+            let ports = (!ports.is_empty()).then_some(ports);
+            let mut annotations = json!({ PORTS_ANNOTATION: ports });
+            // The host of a local cluster forwards its loopback address to the nodes.
+            if options.loopback_load_balancers.is_some() {
+                annotations[ADDRESS_ANNOTATION] = ports.and(Some("localhost")).into();
+            }
+            let patch = Patch::Merge(json!({ "metadata": { "annotations": annotations } }));
+            if let Err(error) = options.client.patch::<Value>(NODES, "", &options.node_name, None, patch).await {
+                tracing::warn!(%error, "cannot publish the ingress ports; retrying");
+            }
+        }
+        drop(tokio::time::timeout(super::jittered(super::INTERVAL), served.changed()).await);
+    }
+}

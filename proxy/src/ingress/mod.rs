@@ -1,0 +1,172 @@
+//! Runs the ingress proxy while the routing table has a listener, and supplies it with ports, routes and endpoints.
+//!
+//! Until a server has listed the table, a proxy that a previous agent started is left as it is. The table has no checkpoint, because
+//! it holds TLS keys.
+
+mod annotations;
+mod ports;
+mod process;
+mod update;
+
+use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+
+use kontiki_api::{
+    records,
+    resources::{ENDPOINT_SLICES, PODS, SECRETS},
+};
+use kontiki_client::reflector::{Change, Reflector, ReflectorOptions};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+pub use self::process::stop;
+use self::{
+    ports::{Claims, Pod},
+    process::Process,
+    update::{Dirty, Record},
+};
+use crate::{
+    Options,
+    failures::Part,
+    http,
+    index::{Index, Key},
+    model::{Node, Slice},
+};
+
+/// Interval of retries and of the proxy's liveness check.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Changes that reflector callbacks have queued.
+#[derive(Default)]
+pub(crate) struct Changes {
+    /// `None` while there are no routes.
+    dirty: Mutex<Option<Dirty>>,
+    notify: Notify,
+}
+
+impl Changes {
+    pub fn of_service(&self, key: &Key) {
+        if let Some(dirty) = &mut *self.dirty.lock() {
+            dirty.services.insert(key.clone());
+            self.notify.notify_one();
+        }
+    }
+
+    fn of_shard(&self, name: &str) {
+        if let Some(dirty) = &mut *self.dirty.lock() {
+            dirty.shards.insert(name.to_owned());
+        }
+        self.notify.notify_one();
+    }
+}
+
+/// The caches that the ingress shares with the Service proxy.
+pub(crate) struct Caches {
+    pub index: Arc<RwLock<Index>>,
+    pub changes: Arc<Changes>,
+    pub slices: Reflector<Slice>,
+    pub node: Reflector<Node>,
+}
+
+struct Ingress<'a> {
+    options: &'a Options,
+    caches: Caches,
+    records: Reflector<Record>,
+    served: watch::Sender<Option<BTreeSet<u16>>>,
+}
+
+/// Runs until `cancel` fires, which leaves the proxy running.
+pub(crate) async fn run(options: &Options, caches: Caches, cancel: &CancellationToken) {
+    let (namespace, field_selector) = (records::NAMESPACE.to_owned(), kontiki_routes::FIELD_SELECTOR.to_owned());
+    let (table, changes) =
+        (ReflectorOptions { namespace, field_selector, ..ReflectorOptions::default() }, Arc::clone(&caches.changes));
+    let on_record = move |change: &Change<Record>| changes.of_shard(&change.key.name);
+    let records = Reflector::start(options.client.clone(), SECRETS, table, on_record, cancel.clone());
+    let ingress = Ingress { options, caches, records, served: watch::Sender::new(None) };
+    tokio::select! {
+        () = cancel.cancelled() => {}
+        () = Box::pin(ingress.run(cancel)) => {}
+        () = Box::pin(annotations::publish(options, &ingress.caches.node, ingress.served.subscribe())) => {}
+    }
+}
+
+fn jittered(interval: Duration) -> Duration {
+    interval.mul_f64(0.5 + rand::random::<f64>())
+}
+
+impl Ingress<'_> {
+    async fn run(&self, cancel: &CancellationToken) {
+        self.records.synced().await;
+        let mut slices = (self.options.proxies_services || self.options.serves_dns).then(|| self.caches.slices.clone());
+        // A cancelled reflector ends the wait without a list, and its empty cache must not reach the proxy.
+        while !cancel.is_cancelled() {
+            if !self.is_needed() {
+                *self.caches.changes.dirty.lock() = None;
+                stop(&self.options.dns_sockets.directory).await;
+                self.report(BTreeSet::new(), Ok(()));
+                self.caches.changes.notify.notified().await;
+                continue;
+            }
+            let active = cancel.child_token();
+            let (pods, _guard) = (self.watch_pods(&active), active.clone().drop_guard());
+            slices.get_or_insert_with(|| self.watch_slices(cancel)).synced().await;
+            pods.synced().await;
+            let (mut process, mut claims) = (Process::new(&self.options.dns_sockets.directory), Claims::default());
+            while !cancel.is_cancelled() && self.is_needed() {
+                if let Err(error) = self.sync(&mut process, &mut claims, &pods).await {
+                    self.report(BTreeSet::new(), Err(format!("cannot run its process: {error}")));
+                    tokio::time::sleep(jittered(INTERVAL)).await;
+                    continue;
+                }
+                tokio::select! {
+                    () = self.caches.changes.notify.notified() => {}
+                    () = tokio::time::sleep(jittered(INTERVAL)) => {}
+                    () = process.exited() => tokio::time::sleep(jittered(INTERVAL / 20)).await,
+                }
+            }
+        }
+    }
+
+    fn is_needed(&self) -> bool {
+        self.records.list().iter().any(|record| !record.listeners.is_empty())
+    }
+
+    fn watch_pods(&self, cancel: &CancellationToken) -> Reflector<Pod> {
+        let own = ReflectorOptions {
+            field_selector: format!("spec.nodeName={}", self.options.node_name),
+            ..ReflectorOptions::default()
+        };
+        let changes = Arc::clone(&self.caches.changes);
+        Reflector::start(self.options.client.clone(), PODS, own, move |_| changes.notify.notify_one(), cancel.clone())
+    }
+
+    /// Fills the index if neither the Service proxy nor the DNS server does.
+    fn watch_slices(&self, cancel: &CancellationToken) -> Reflector<Slice> {
+        let (index, changes) = (Arc::clone(&self.caches.index), Arc::clone(&self.caches.changes));
+        let on_slice = move |change: &Change<Slice>| {
+            let keys = index.write().set_slice(&change.key.name, change.old.as_deref(), change.new.clone());
+            keys.iter().for_each(|key| changes.of_service(key));
+        };
+        Reflector::start(self.options.client.clone(), ENDPOINT_SLICES, ReflectorOptions::default(), on_slice, cancel.clone())
+    }
+
+    async fn sync(&self, process: &mut Process, claims: &mut Claims, pods: &Reflector<Pod>) -> io::Result<()> {
+        let (options, index, is_current) = (self.options, &self.caches.index, process.is_attached());
+        let dirty = self.caches.changes.dirty.lock().replace(Dirty::default()).filter(|_| is_current);
+        let node = self.caches.node.get("", &options.node_name).unwrap_or_default();
+        claims.update(&index.read(), dirty.as_ref().map(|dirty| &dirty.services), &node, &options.node_addresses);
+        let (mut listeners, mut problems) = claims.select(&self.records.list(), &pods.list(), &options.reserved);
+        process.adopt().await?;
+        problems.extend(process.listen(http::wildcard_address(&options.node_addresses), &mut listeners));
+        let served = listeners.iter().map(|listener| listener.port).collect();
+        let update = (!listeners.is_empty()).then(|| update::build(&self.records, dirty.as_ref(), index, &node, listeners));
+        process.apply(update).await?;
+        self.report(served, if problems.is_empty() { Ok(()) } else { Err(problems.join(", ")) });
+        Ok(())
+    }
+
+    fn report(&self, served: BTreeSet<u16>, result: Result<(), String>) {
+        self.served.send_if_modified(|before| before.replace(served) != *before);
+        drop(self.options.failures.record(Part::Ingress, result));
+    }
+}
