@@ -16,6 +16,8 @@ use crate::{
 
 const VERB: &str = "put";
 const URL: &str = "/kontiki/v1/records";
+/// Suffices for the shards of the ingress routing table, and for no other record.
+const ROUTES_URL: &str = "/kontiki/v1/routes";
 
 pub struct ClusterRecords;
 
@@ -34,6 +36,10 @@ impl Plugin for ClusterRecords {
     }
 
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+        let is_shard = [object, old].into_iter().all(|secret| secret.is_null() || is_routing_shard(secret));
+        if is_shard && context.access.decide(request.user, &Attributes::of_path(VERB, ROUTES_URL)).await.is_allowed() {
+            return Ok(());
+        }
         let reason = if records::is_reserved(object) || records::is_reserved(old) {
             "names that start with kontiki- and types that start with kontiki.io/ are reserved for the cluster's records"
         } else if exposes_writer_token(context, request.user, object, old).await {
@@ -46,6 +52,11 @@ impl Plugin for ClusterRecords {
         }
         Err(request.forbidden(format!("{reason}; this needs the verb {VERB} on the non-resource URL {URL}")))
     }
+}
+
+fn is_routing_shard(secret: &Value) -> bool {
+    secret["type"] == kontiki_routes::SECRET_TYPE
+        && meta::name(secret).starts_with(&records::secret_name(kontiki_routes::RECORD_KIND, ""))
 }
 
 async fn may_write_records(context: &Context, user: &UserInfo) -> bool {
@@ -101,6 +112,7 @@ mod tests {
         for (name, rules) in [
             ("writer", json!([{ "apiGroups": [""], "resources": ["secrets"], "verbs": writes }])),
             ("controller", json!([everything])),
+            ("ingress", json!([everything, { "nonResourceURLs": [ROUTES_URL], "verbs": [VERB] }])),
             (ADMIN, json!([everything, { "nonResourceURLs": ["*"], "verbs": ["*"] }])),
         ] {
             post(&format!("/apis/{rbac}/v1/clusterroles"), json!({ "metadata": { "name": name }, "rules": rules })).await;
@@ -142,6 +154,21 @@ mod tests {
         assert_eq!(code(&handle, "writer", Method::POST, PATH, &json!({ "metadata": { "name": "other" } })).await, 201);
         let elsewhere = json!({ "metadata": { "name": "kontiki-token-1" } });
         assert_eq!(code(&handle, "writer", Method::POST, "/api/v1/namespaces/default/secrets", &elsewhere).await, 201);
+    }
+
+    #[tokio::test]
+    async fn ingress_controller_writes_only_the_routing_table() {
+        let (handle, ingress) = (server().await, "ingress");
+        let shard = records::encode(kontiki_routes::RECORD_KIND, "1", &json!({})).unwrap();
+        assert_eq!(code(&handle, "controller", Method::POST, PATH, &shard).await, 403);
+        assert_eq!(code(&handle, ingress, Method::POST, PATH, &shard).await, 201);
+        for (name, kind) in [("kontiki-token-1", "kontiki.io/routes"), ("kontiki-routes-2", "kontiki.io/token")] {
+            let secret = json!({ "metadata": { "name": name }, "type": kind });
+            assert_eq!(code(&handle, ingress, Method::POST, PATH, &secret).await, 403, "{name}");
+        }
+        for (user, expected) in [("writer", 403), (ingress, 200)] {
+            assert_eq!(code(&handle, user, Method::DELETE, &format!("{PATH}/kontiki-routes-1"), &Value::Null).await, expected);
+        }
     }
 
     #[tokio::test]

@@ -15,6 +15,7 @@ role kontiki:controller-manager
   * | * | create delete deletecollection get list patch update watch
   rbac.authorization.k8s.io | clusterroles | escalate
   certificates.k8s.io | signers | approve sign | kubernetes.io/*
+  path | /kontiki/v1/routes | put
 role kontiki:network-policies
   networking.k8s.io | networkpolicies | list watch
   core | namespaces pods/policy-peers | list watch

@@ -29,6 +29,7 @@ fn check(graph: &Graph, rules: &[&PolicyRule], node: &str, request: &Attributes)
     }
     let related = |kind| is_related(graph, node, kind, request);
     match (request.group.as_str(), request.resource.as_str()) {
+        ("", "secrets") if reads_routing_table(request) => Ok(()),
         ("", "secrets") => read_object(request).and_then(|()| related(Kind::Secret)),
         ("", "configmaps") => read_object(request).and_then(|()| related(Kind::ConfigMap)),
         ("", "persistentvolumeclaims") if request.subresource == "status" => match request.verb.as_str() {
@@ -52,6 +53,13 @@ fn check(graph: &Graph, rules: &[&PolicyRule], node: &str, request: &Attributes)
 
 fn deny(why: impl Into<String>) -> Result<(), String> {
     Err(why.into())
+}
+
+/// Every node can serve the built-in ingress. Only a selector on the reserved type limits a request to its table.
+fn reads_routing_table(request: &Attributes) -> bool {
+    matches!((request.verb.as_str(), request.name.as_str()), ("list" | "watch", ""))
+        && request.namespace == kontiki_api::records::NAMESPACE
+        && request.fields.required("type") == Some(kontiki_routes::SECRET_TYPE)
 }
 
 fn is_related(graph: &Graph, node: &str, kind: Kind, request: &Attributes) -> Result<(), String> {

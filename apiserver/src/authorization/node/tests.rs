@@ -55,6 +55,22 @@ fn ask(graph: &Graph, path: &str, verb: &str, namespace: &str, name: &str, field
 }
 
 #[test]
+fn node_lists_no_secrets_but_the_routing_table() {
+    let table = kontiki_routes::FIELD_SELECTOR;
+    for (verb, namespace, name, fields, is_allowed) in [
+        ("list", "kube-system", "", table, true),
+        ("watch", "kube-system", "", table, true),
+        ("watch", "kube-system", "other", table, false),
+        ("deletecollection", "kube-system", "", table, false),
+        ("list", "", "", table, false),
+        ("list", "kube-system", "", "type!=kontiki.io/routes", false),
+        ("list", "kube-system", "", "type=kontiki.io/token", false),
+    ] {
+        assert_eq!(ask(&graph(), "secrets", verb, namespace, name, fields).is_ok(), is_allowed, "{verb} {namespace} {fields}");
+    }
+}
+
+#[test]
 fn graph_skips_only_writes_that_cannot_change_references() {
     let mut templates = Templates::default();
     let mut pod = |node: &str, status: Value| {
