@@ -42,6 +42,7 @@ pub mod endpoint_slice_mirroring;
 pub mod endpoints;
 pub mod failover;
 pub mod garbage_collector;
+pub mod ingress;
 pub mod job;
 pub mod namespace;
 pub mod node_ipam;
@@ -94,6 +95,8 @@ pub struct Options {
     pub eviction_rates: node_lifecycle::Rates,
     /// Delay before the pods of an unreachable node are replaced. An annotation can override it.
     pub failover_after: failover::Delay,
+    /// Whether the built-in ingress serves Ingresses and Gateways.
+    pub ingress: bool,
 }
 
 /// Takes part in leader election and runs every controller while leading. Returns when `cancel` fires.

@@ -165,6 +165,7 @@ fn options(api: Arc<Api>) -> Options {
         node_monitor_grace_period: Duration::ZERO,
         eviction_rates: Rates::default(),
         failover_after: crate::failover::Delay::default(),
+        ingress: true,
     }
 }
 

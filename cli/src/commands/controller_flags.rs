@@ -38,6 +38,17 @@ pub struct ControllerFlags {
     /// Hours that an auto-generated legacy ServiceAccount token Secret may stay unused before it is cleaned up
     #[arg(long, default_value_t = 8760, env = "KONTIKI_LEGACY_SERVICE_ACCOUNT_TOKEN_CLEAN_UP_PERIOD_HOURS")]
     legacy_service_account_token_clean_up_period_hours: u64,
+    /// Turn off the built-in Ingress and Gateway controller, and withdraw its routes. Set it on every server
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        env = "KONTIKI_DISABLE_INGRESS"
+    )]
+    disable_ingress: bool,
 }
 
 impl ControllerFlags {
@@ -56,6 +67,7 @@ impl ControllerFlags {
             vertical_autoscaler: vpa.settings()?,
             node_monitor_grace_period: Duration::from_secs(self.node_monitor_grace_period_seconds),
             failover_after: self.failover_after,
+            ingress: !self.disable_ingress,
             eviction_rates: Rates {
                 node_eviction_rate: self.node_eviction_rate,
                 secondary_node_eviction_rate: self.secondary_node_eviction_rate,

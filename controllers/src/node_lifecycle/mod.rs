@@ -109,10 +109,14 @@ impl Node {
         self.status.conditions.iter().find(|condition| condition.r#type == kind)
     }
 
+    /// The first address of the given type, such as `InternalIP`.
+    pub fn address(&self, kind: &str) -> Option<&str> {
+        self.status.addresses.iter().find(|address| address.r#type == kind).map(|found| found.address.as_str())
+    }
+
     /// The node's internal IP and kubelet port.
     pub fn kubelet_address(&self) -> Option<SocketAddr> {
-        let internal = self.status.addresses.iter().find(|address| address.r#type == "InternalIP")?;
-        Some(SocketAddr::new(internal.address.parse().ok()?, self.status.kubelet_port))
+        Some(SocketAddr::new(self.address("InternalIP")?.parse().ok()?, self.status.kubelet_port))
     }
 
     /// Whether the node is not ready or unreachable, and has the out-of-service taint.

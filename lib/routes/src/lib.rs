@@ -136,6 +136,17 @@ pub struct Route {
 }
 
 impl Route {
+    /// A route that ranks last for its host, and keeps requests from the routes of less specific hosts.
+    #[must_use]
+    pub fn boundary(port: u16, host: Host) -> Self {
+        Self { port, host, action: Action::Respond(404), ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn is_boundary(&self) -> bool {
+        self.path == Path::Fallback && self.action == Action::Respond(404)
+    }
+
     /// Sort key, with the source of the route's shard. Among equal routes, the first in the shard wins.
     #[must_use]
     pub fn precedence<'a>(&self, source: &'a Source) -> impl Ord + use<'a> {
@@ -145,7 +156,8 @@ impl Route {
             Path::Regex { length, .. } => *length,
             Path::Fallback => 0,
         };
-        (self.host.precedence(), Reverse((path, self.method.is_some(), self.headers.len(), self.query.len())), source)
+        let detail = Reverse((path, self.method.is_some(), self.headers.len(), self.query.len()));
+        (self.host.precedence(), detail, self.is_boundary(), source)
     }
 }
 

@@ -4,8 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
 use jiff::Timestamp;
-use kontiki_api::resources::{NODES, STORAGE_CLASSES};
+use kontiki_api::resources::{NAMESPACES, NODES, STORAGE_CLASSES};
 use kontiki_client::{Patch, https::HttpsTransport};
+use kontiki_controllers::ingress::CLASSLESS_ANNOTATION;
 use kontiki_node::sleep_with_jitter;
 use serde_json::{Value, json};
 
@@ -93,14 +94,16 @@ pub async fn publish(running: Arc<Running>, has_node: bool, on_created: fn(&Crea
     }
 }
 
-/// Creates the default StorageClass and the first tokens. Runs only once, so that they are not recreated if the operator deletes
-/// them.
+/// Creates the default StorageClass and the first tokens, and lets the built-in ingress serve Ingresses without a class. Runs only
+/// once, so that the operator can undo each.
 async fn complete_cluster(running: &Running) -> Result<Created> {
     let class = default_storage_class();
     match running.client.create::<Value>(STORAGE_CLASSES, "", &class).await {
         Err(error) if !error.is_already_exists() => return Err(error.into()),
         _ => {}
     }
+    let classless = Patch::Merge(json!({ "metadata": { "annotations": { CLASSLESS_ANNOTATION: "true" } } }));
+    running.client.patch::<Value>(NAMESPACES, "", "kube-system", None, classless).await?;
     let ca = running.server.ca_certificate()?;
     let create = |role| operator::create_token(&running.client, &ca, role, Some(FIRST_TOKENS_TTL), None);
     let created = Created {

@@ -45,6 +45,8 @@ pub struct ControllerOptions {
     pub eviction_rates: Rates,
     /// Delay before the pods of an unreachable node are replaced, unless an annotation overrides it.
     pub failover_after: Delay,
+    /// Whether the built-in ingress serves Ingresses and Gateways.
+    pub ingress: bool,
 }
 
 impl ControllerOptions {
@@ -86,6 +88,7 @@ impl Controllers {
             node_monitor_grace_period: self.options.node_monitor_grace_period,
             eviction_rates: self.options.eviction_rates,
             failover_after: self.options.failover_after,
+            ingress: self.options.ingress,
         }
     }
 }

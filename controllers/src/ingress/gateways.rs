@@ -1,0 +1,262 @@
+//! Compiles GatewayClasses and Gateways, and decides which routes attach to a listener. All Gateways share the nodes' addresses.
+//! <https://gateway-api.sigs.k8s.io/reference/spec/#gateway>
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use kontiki_routes::{self as table, Certificate, HTTP_PORT, HTTPS_PORT, Host};
+use serde_json::{Value, json};
+
+use super::{
+    CONTROLLER,
+    index::ADDRESSES_MAX,
+    objects::{Class, GATEWAY_GROUP, Gateway, Listener, Object, Reference, Route, source},
+    patterns,
+    plan::{Plan, describe, foreign_certificate, unless},
+    secret::KeyPair,
+    shard::listener_claim,
+    view::{GatewayCaches, Problem, View},
+};
+
+const ROUTE_KINDS: [&str; 2] = ["HTTPRoute", "GRPCRoute"];
+
+pub fn compile_class(view: &View<'_>, class: &Object<Class>) -> Plan {
+    let mut plan = Plan::new("GatewayClass", class);
+    if class.spec.controller == CONTROLLER {
+        let disabled = (!view.is_enabled).then(|| ("Unsupported", "the servers run with --disable-ingress".to_owned()));
+        let problem = disabled.or_else(|| class.spec.parameters.map(|_| unsupported("InvalidParameters", "parametersRef")));
+        plan.status = json!({"conditions": plan.conditions(view, &class.status, &[unless("Accepted", problem.as_ref())])});
+    }
+    plan
+}
+
+fn unsupported(reason: &'static str, what: &str) -> Problem {
+    (reason, format!("{what} is not supported"))
+}
+
+impl Gateway {
+    fn rejection(&self) -> Option<Problem> {
+        let has_listener_sets = self.allowed_listeners["namespaces"]["from"].as_str().is_some_and(|from| from != "None");
+        let checks = [
+            (self.addresses.iter().any(|address| address["value"].is_string()), "UnsupportedAddress", "spec.addresses"),
+            (self.infrastructure["parametersRef"].is_object(), "InvalidParameters", "spec.infrastructure.parametersRef"),
+            (!self.tls.is_empty(), "Invalid", "spec.tls"),
+            (has_listener_sets, "Invalid", "spec.allowedListeners"),
+        ];
+        checks.into_iter().find(|(is_set, ..)| *is_set).map(|(_, reason, field)| unsupported(reason, field))
+    }
+}
+
+fn is_kind(allowed: &Reference, kind: &str) -> bool {
+    allowed.group == GATEWAY_GROUP && allowed.kind == kind
+}
+
+impl Listener {
+    pub fn host(&self) -> Host {
+        patterns::host(&self.hostname, Host::Subdomains)
+    }
+
+    pub fn has_tls(&self) -> bool {
+        self.protocol == "HTTPS"
+    }
+
+    fn is_http(&self) -> bool {
+        self.has_tls() || self.protocol == "HTTP"
+    }
+
+    fn supports(&self, kind: &str) -> bool {
+        let kinds = &self.allowed_routes.kinds;
+        self.is_http() && (kinds.is_empty() || kinds.iter().any(|allowed| is_kind(allowed, kind)))
+    }
+}
+
+pub struct ListenerState {
+    rejection: Option<Problem>,
+    conflict: Option<Problem>,
+    key_pair: Result<Option<KeyPair>, Problem>,
+}
+
+impl ListenerState {
+    pub fn of(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>, listener: &Listener) -> Self {
+        let (own, port, tls) = (source("Gateway", &gateway.metadata), listener.port, listener.has_tls());
+        let port_of_other_protocol = if tls { HTTP_PORT } else { HTTPS_PORT };
+        let rejection = if !listener.is_http() {
+            Some(unsupported("UnsupportedProtocol", &format!("the protocol {}", listener.protocol)))
+        } else if port == port_of_other_protocol {
+            Some(unsupported("PortUnavailable", &format!("{} on port {port}", listener.protocol)))
+        } else if !listener.tls.options.is_empty() || listener.tls.frontend_validation.is_some() {
+            Some(unsupported("UnsupportedValue", "tls.options or tls.frontendValidation"))
+        } else {
+            gateway.spec.rejection()
+        };
+        let is_mixed = gateway.spec.listeners.iter().any(|other| other.port == port && other.is_http() && other.has_tls() != tls);
+        let older = view.holder(&listener_claim(table::Listener { port, tls: !tls })).filter(|holder| *holder < own);
+        let conflict = if let Some(other) = older.as_ref().or(is_mixed.then_some(&own)) {
+            Some(("ProtocolConflict", format!("{} uses port {port} with another protocol", describe(other))))
+        } else {
+            let owner = view.certificate_owner(port, &listener.host(), &own, &[listener.host()]);
+            let foreign = owner.filter(|owner| tls && owner.namespace != own.namespace);
+            foreign.map(|owner| ("HostnameConflict", foreign_certificate(&listener.host(), &owner)))
+        };
+        let key_pair = match listener.tls.certificate_refs.as_slice() {
+            _ if !tls => Ok(None),
+            [secret] if secret.group.is_empty() && secret.kind == "Secret" => {
+                view.granted(api, &own, secret).and_then(|namespace| view.key_pair(namespace, &secret.name)).map(Some)
+            }
+            _ => Err(("InvalidCertificateRef", "tls.certificateRefs must name exactly one Secret".to_owned())),
+        };
+        Self { rejection: rejection.or_else(|| conflict.clone()), conflict, key_pair }
+    }
+
+    /// Why the listener is not in the table.
+    pub fn problem(&self) -> Option<&Problem> {
+        self.rejection.as_ref().or(self.key_pair.as_ref().err())
+    }
+}
+
+/// The namespace and name of the Gateway that an entry of `parentRefs` refers to.
+pub fn parent_gateway<'a>(route: &'a Object<Route>, parent: &'a Value) -> Option<(&'a str, &'a str)> {
+    let name = parent["name"].as_str().filter(|_| parent["group"] == GATEWAY_GROUP && parent["kind"] == "Gateway")?;
+    Some((parent["namespace"].as_str().unwrap_or(&route.metadata.namespace), name))
+}
+
+/// The listeners to which an entry of `parentRefs` attaches a route, each with a host that it has in common with the route.
+pub fn attach<'a>(
+    view: &View<'_>,
+    gateway: &'a Object<Gateway>,
+    kind: &str,
+    route: &Object<Route>,
+    parent: &Value,
+) -> Result<Vec<(&'a Listener, Host)>, Problem> {
+    let is_selected = |listener: &&Listener| {
+        parent["sectionName"].as_str().is_none_or(|name| name == listener.name)
+            && parent["port"].as_u64().is_none_or(|port| port == u64::from(listener.port))
+    };
+    let mut listeners: Vec<_> = gateway.spec.listeners.iter().filter(is_selected).collect();
+    if listeners.is_empty() {
+        return Err(("NoMatchingParent", "no listener has this sectionName and port".to_owned()));
+    }
+    let namespace = &route.metadata.namespace;
+    listeners.retain(|listener| {
+        let allowed = &listener.allowed_routes.namespaces;
+        let is_allowed = match (allowed.from.as_str(), &allowed.selector) {
+            ("All", _) => true,
+            ("Same", _) => *namespace == gateway.metadata.namespace,
+            ("Selector", Some(selector)) => {
+                let found = view.get(&view.caches.namespaces, "Namespace", "", namespace);
+                found.is_some_and(|found| selector.matches(&found.metadata.labels))
+            }
+            _ => false,
+        };
+        is_allowed && listener.supports(kind)
+    });
+    if listeners.is_empty() {
+        return Err(("NotAllowedByListeners", format!("no listener allows {kind}s from the namespace {namespace}")));
+    }
+    let named = route.spec.hostnames.iter().map(|name| patterns::host(name, Host::Subdomains));
+    let hosts: Vec<_> = named.chain(route.spec.hostnames.is_empty().then_some(Host::Any)).collect();
+    let mut attached = Vec::new();
+    for listener in listeners {
+        attached.extend(hosts.iter().filter_map(|host| Some((listener, patterns::intersection(&listener.host(), host)?))));
+    }
+    if attached.is_empty() {
+        return Err(("NoMatchingListenerHostname", "no listener matches the route's hostnames".to_owned()));
+    }
+    Ok(attached)
+}
+
+/// A listener's name for each route that is attached to it.
+fn attachments<'a>(view: &View<'_>, api: &GatewayCaches, gateway: &'a Object<Gateway>) -> Vec<&'a str> {
+    view.track("routes", "", "");
+    let (own, mut names) = (Some((gateway.metadata.namespace.as_str(), gateway.metadata.name.as_str())), Vec::new());
+    for (kind, routes) in ROUTE_KINDS.into_iter().zip([&api.http_routes, &api.grpc_routes]) {
+        for route in routes.list() {
+            let parents = route.spec.parent_refs.iter().filter(|parent| parent_gateway(&route, parent) == own);
+            let attached = parents.flat_map(|parent| attach(view, gateway, kind, &route, parent).unwrap_or_default());
+            names.extend(attached.map(|(listener, _)| listener.name.as_str()).collect::<BTreeSet<_>>());
+        }
+    }
+    names
+}
+
+pub fn compile(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>) -> Plan {
+    let mut plan = Plan::new("Gateway", gateway);
+    let problem = match view.get(&api.classes, "GatewayClass", "", &gateway.spec.gateway_class_name) {
+        Some(class) if view.serves(&class.spec) => add_listeners(view, api, gateway, &mut plan).err(),
+        Some(class) if class.spec.controller != CONTROLLER => None,
+        _ => view.is_published.then(|| ("Pending", "its GatewayClass is absent or not accepted".to_owned())),
+    };
+    if problem.is_some() {
+        let wanted = ["Accepted", "Programmed"].map(|kind| unless(kind, problem.as_ref()));
+        plan.status =
+            json!({"conditions": plan.conditions(view, &gateway.status, &wanted), "addresses": null, "listeners": null});
+    }
+    plan
+}
+
+fn add_listeners(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>, plan: &mut Plan) -> Result<(), Problem> {
+    let attachments = attachments(view, api, gateway);
+    let (mut statuses, mut rejected, mut addresses) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for listener in &gateway.spec.listeners {
+        let (state, port) = (ListenerState::of(view, api, gateway, listener), listener.port);
+        let unprogrammed = if let Some((reason, message)) = state.problem() {
+            plan.warnings.insert((*reason, format!("listener {}: {message}", listener.name)));
+            Some(("Invalid", message.clone()))
+        } else {
+            plan.shard.listeners.push(table::Listener { port, tls: listener.has_tls() });
+            match state.key_pair.clone()? {
+                Some(KeyPair { chain, key }) => {
+                    plan.add_certificate(view, Certificate { port, hosts: vec![listener.host()], chain, key })?
+                }
+                None => plan.add_route(view, table::Route::boundary(port, listener.host()))?,
+            }
+            let serving = view.addresses(port);
+            let pending =
+                serving.is_empty().then(|| ("Pending", format!("no ready node serves port {port}; see kontiki status")));
+            addresses.extend(serving);
+            pending
+        };
+        rejected.extend(state.rejection.as_ref().map(|_| listener.name.as_str()));
+        let mut status = listener_status(view, plan, listener, &state, unprogrammed.as_ref());
+        status["attachedRoutes"] = json!(attachments.iter().filter(|name| **name == listener.name).count());
+        statuses.push(status);
+    }
+    let invalid = (!rejected.is_empty()).then(|| ("ListenersNotValid", format!("invalid listeners: {}", rejected.join(", "))));
+    let invalid = gateway.spec.rejection().or(invalid);
+    let unprogrammed = if plan.is_empty() {
+        Some(("Invalid", "no listener is valid".to_owned()))
+    } else {
+        addresses.is_empty().then(|| ("AddressNotAssigned", "no ready node serves its ports; see kontiki status".to_owned()))
+    };
+    let wanted = [("Accepted", rejected.len() < statuses.len(), invalid.as_ref()), unless("Programmed", unprogrammed.as_ref())];
+    let entry =
+        |value: &String| json!({"type": if value.parse::<IpAddr>().is_ok() { "IPAddress" } else { "Hostname" }, "value": value});
+    let addresses: Vec<_> = addresses.iter().take(ADDRESSES_MAX).map(entry).collect();
+    plan.status =
+        json!({"conditions": plan.conditions(view, &gateway.status, &wanted), "addresses": addresses, "listeners": statuses});
+    Ok(())
+}
+
+fn listener_status(
+    view: &View<'_>,
+    plan: &Plan,
+    listener: &Listener,
+    state: &ListenerState,
+    unprogrammed: Option<&Problem>,
+) -> Value {
+    let unknown = listener.allowed_routes.kinds.iter().find(|allowed| !ROUTE_KINDS.iter().any(|kind| is_kind(allowed, kind)));
+    let unknown = unknown.map(|allowed| unsupported("InvalidRouteKinds", &format!("{}.{}", allowed.kind, allowed.group)));
+    let no_conflict = ("NoConflicts", String::new());
+    let wanted = [
+        unless("Accepted", state.rejection.as_ref()),
+        unless("Programmed", unprogrammed),
+        unless("ResolvedRefs", state.key_pair.as_ref().err().or(unknown.as_ref())),
+        ("Conflicted", state.conflict.is_some(), state.conflict.as_ref().or(Some(&no_conflict))),
+    ];
+    let old = plan.old_status["listeners"].as_array().into_iter().flatten().find(|old| old["name"] == listener.name);
+    let kinds = ROUTE_KINDS.into_iter().filter(|kind| listener.supports(kind));
+    json!({
+        "name": listener.name,
+        "supportedKinds": kinds.map(|kind| json!({"group": GATEWAY_GROUP, "kind": kind})).collect::<Value>(),
+        "conditions": plan.conditions(view, old.unwrap_or(&Value::Null), &wanted),
+    })
+}

@@ -1,0 +1,131 @@
+//! Indexes that keep the cost of a change independent of the table's size: which objects read an input, which shards claim a
+//! match or a server name, and which nodes serve a port.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    net::IpAddr,
+    time::Duration,
+};
+
+use kontiki_api::names;
+use kontiki_client::reflector::ObjectKey;
+use kontiki_routes::{ADDRESS_ANNOTATION, PORTS_ANNOTATION, Source};
+use parking_lot::Mutex;
+
+use super::shard::Stored;
+use crate::{node_lifecycle::Node, run::Queue};
+
+/// The most addresses that a Gateway's status may have.
+pub const ADDRESSES_MAX: usize = 16;
+
+/// Identifies an object of any kind. As an input, an empty name stands for all objects of the kind in the namespace.
+pub fn key(kind: &str, namespace: &str, name: &str) -> ObjectKey {
+    ObjectKey::new(namespace, format!("{kind}/{name}"))
+}
+
+#[derive(Default)]
+struct Reads {
+    by_input: HashMap<ObjectKey, HashSet<ObjectKey>>,
+    by_reader: HashMap<ObjectKey, Vec<ObjectKey>>,
+}
+
+pub struct Index {
+    pub queue: Queue,
+    reads: Mutex<Reads>,
+    claims: Mutex<HashMap<String, BTreeSet<Source>>>,
+    /// The number of ready nodes, by port and address.
+    served: Mutex<BTreeMap<(u16, String), usize>>,
+}
+
+impl Index {
+    pub fn new(queue: Queue) -> Self {
+        Self { queue, reads: Mutex::default(), claims: Mutex::default(), served: Mutex::default() }
+    }
+
+    /// Makes changes of `input` enqueue `reader`. Call it before the read, so that no change is missed.
+    pub fn track(&self, reader: &ObjectKey, input: ObjectKey) {
+        let mut reads = self.reads.lock();
+        if reads.by_input.entry(input.clone()).or_default().insert(reader.clone()) {
+            reads.by_reader.entry(reader.clone()).or_default().push(input);
+        }
+    }
+
+    pub fn untrack(&self, reader: &ObjectKey) {
+        let mut reads = self.reads.lock();
+        for input in reads.by_reader.remove(reader).unwrap_or_default() {
+            if reads.by_input.get_mut(&input).is_some_and(|readers| readers.remove(reader) && readers.is_empty()) {
+                reads.by_input.remove(&input);
+            }
+        }
+    }
+
+    fn readers(&self, input: &ObjectKey) -> HashSet<ObjectKey> {
+        self.reads.lock().by_input.get(input).cloned().unwrap_or_default()
+    }
+
+    pub fn changed(&self, kind: &str, namespace: &str, name: &str) {
+        self.readers(&key(kind, namespace, name)).into_iter().for_each(|reader| self.queue.add(reader));
+    }
+
+    /// Enqueues the Gateways, which count their routes. The delay collects changes, because counting reads every route.
+    pub fn routes_changed(&self) {
+        self.readers(&key("routes", "", ""))
+            .into_iter()
+            .for_each(|reader| self.queue.add_after(reader, Duration::from_millis(500)));
+    }
+
+    /// The oldest object whose published shard has this claim.
+    pub fn holder(&self, claim: &str) -> Option<Source> {
+        self.claims.lock().get(claim)?.first().cloned()
+    }
+
+    pub fn replace_shard(&self, old: Option<&Stored>, new: Option<&Stored>) {
+        let mut claims = self.claims.lock();
+        for claim in old.into_iter().chain(new).flat_map(|shard| &shard.claims) {
+            let holders = claims.entry(claim.clone()).or_default();
+            let before = holders.first().cloned();
+            if let Some(old) = old {
+                holders.remove(&old.source);
+            }
+            holders.extend(new.filter(|new| new.claims.contains(claim)).map(|new| new.source.clone()));
+            if holders.first() != before.as_ref() {
+                self.changed("claim", "", claim);
+            }
+            if holders.is_empty() {
+                claims.remove(claim);
+            }
+        }
+        old.into_iter().chain(new).for_each(|shard| self.queue.add(shard.owner()));
+    }
+
+    pub fn addresses(&self, port: u16) -> Vec<String> {
+        let served = self.served.lock();
+        let of_port = served.range((port, String::new())..(port, char::MAX.to_string()));
+        of_port.take(ADDRESSES_MAX).map(|((_, address), _)| address.clone()).collect()
+    }
+
+    pub fn replace_node(&self, old: Option<&Node>, new: Option<&Node>) {
+        let [old, new] = [old, new].map(|node| node.and_then(served_by).unwrap_or_default());
+        for entry in old.symmetric_difference(&new) {
+            let before = self.addresses(entry.0);
+            let mut served = self.served.lock();
+            let count = served.remove(entry).unwrap_or(0);
+            let count = if new.contains(entry) { count + 1 } else { count.saturating_sub(1) };
+            served.extend((count > 0).then(|| (entry.clone(), count)));
+            drop(served);
+            if self.addresses(entry.0) != before {
+                self.changed("port", "", &entry.0.to_string());
+            }
+        }
+    }
+}
+
+fn served_by(node: &Node) -> Option<BTreeSet<(u16, String)>> {
+    let annotation = |name: &str| node.metadata.annotations.get(name).map(String::as_str);
+    let ports = annotation(PORTS_ANNOTATION)?.split(',').filter_map(|port| port.parse().ok());
+    node.condition("Ready").filter(|ready| ready.status == "True")?;
+    let address = annotation(ADDRESS_ANNOTATION).or_else(|| node.address("ExternalIP")).or_else(|| node.address("InternalIP"))?;
+    // One node's invalid address would fail every status write.
+    let is_valid = address.parse::<IpAddr>().is_ok() || names::dns_subdomain(address).is_empty();
+    is_valid.then(|| ports.map(|port| (port, address.to_owned())).collect())
+}

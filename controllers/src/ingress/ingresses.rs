@@ -1,0 +1,171 @@
+//! Compiles an Ingress.
+//! <https://kubernetes.io/docs/concepts/services-networking/ingress/>
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use kontiki_api::records;
+use kontiki_routes::{Action, Certificate, Forward, HTTP_PORT, HTTPS_PORT, Host, Listener, Path, Redirect, Rewrite, Route};
+use serde_json::{Value, json};
+
+use super::{
+    CLASS, CLASSLESS_ANNOTATION, CONTROLLER,
+    annotations::Annotations,
+    objects::{Ingress, IngressBackend, Object},
+    patterns::{self, covers},
+    plan::{Plan, foreign_certificate},
+    secret::KeyPair,
+    view::{Problem, View},
+};
+
+/// Never redirected to HTTPS, because it must work before the certificate exists.
+const ACME_PATH: &str = "/.well-known/acme-challenge/";
+
+pub fn compile(view: &View<'_>, ingress: &Object<Ingress>) -> Plan {
+    let mut plan = Plan::new("Ingress", ingress);
+    if plan.check(is_served(view, ingress)) == Some(true) {
+        let annotations = Annotations::parse(&ingress.metadata.annotations);
+        let result =
+            Compiler { view, plan: &mut plan, annotations, listed: Vec::new(), certified: Vec::new() }.run(&ingress.spec);
+        plan.check(result);
+    }
+    let entry =
+        |address: String| if address.parse::<IpAddr>().is_ok() { json!({"ip": address}) } else { json!({"hostname": address}) };
+    let own: Vec<Value> = view.addresses(HTTP_PORT).into_iter().map(entry).collect();
+    let mut current = ingress.status["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+    if !plan.is_empty() {
+        plan.status = json!({"loadBalancer": {"ingress": own}});
+    } else if view.is_published && (own.is_empty() || current.all(|entry| own.contains(entry))) {
+        // Addresses that another controller has already written stay.
+        plan.status = json!({"loadBalancer": {"ingress": null}});
+    }
+    plan
+}
+
+/// Fails if no controller at all is responsible for the Ingress.
+fn is_served(view: &View<'_>, ingress: &Object<Ingress>) -> Result<bool, Problem> {
+    if !view.is_enabled {
+        return Ok(false);
+    }
+    view.track("IngressClass", "", "");
+    let name = ingress.metadata.annotations.get("kubernetes.io/ingress.class").or(ingress.spec.ingress_class_name.as_ref());
+    let is_alone = view.caches.classes.list().iter().all(|class| class.spec.controller == CONTROLLER);
+    let serves_classless = || {
+        let system = view.get(&view.caches.namespaces, "Namespace", "", records::NAMESPACE);
+        system.is_some_and(|system| system.metadata.annotation(CLASSLESS_ANNOTATION) == "true")
+    };
+    let cause = match (name, name.and_then(|name| view.caches.classes.get("", name))) {
+        (_, Some(class)) if class.spec.controller == CONTROLLER && !view.serves(&class.spec) => "its class has parameters",
+        (_, Some(class)) => return Ok(view.serves(&class.spec)),
+        (Some(name), None) if name == CLASS => return Ok(true),
+        (None, _) if is_alone && serves_classless() => return Ok(true),
+        _ if !is_alone && !view.is_published => return Ok(false),
+        (Some(_), None) => "its class does not exist",
+        (None, _) => "it has no class",
+    };
+    Err(("NotServed", format!("the built-in ingress does not serve it, because {cause}; set spec.ingressClassName to {CLASS}")))
+}
+
+struct Compiler<'a> {
+    view: &'a View<'a>,
+    plan: &'a mut Plan,
+    annotations: Annotations,
+    /// The hosts of `spec.tls`.
+    listed: Vec<Host>,
+    /// Those of them whose Secret is valid.
+    certified: Vec<Host>,
+}
+
+impl Compiler<'_> {
+    fn run(mut self, spec: &Ingress) -> Result<(), Problem> {
+        let host = |name: &String| patterns::host(name, Host::OneLabel);
+        self.plan.warnings.extend(self.annotations.warnings.drain(..));
+        self.plan.shard.listeners.push(Listener { port: HTTP_PORT, tls: false });
+        let mut hosts: BTreeSet<_> = spec.rules.iter().map(|rule| host(&rule.host)).collect();
+        if hosts.is_empty() {
+            hosts.insert(Host::Any);
+        }
+        for tls in &spec.tls {
+            // Naming the rules' hosts lets each namespace present its own copy of a wildcard certificate.
+            let mut names: BTreeSet<_> = tls.hosts.iter().map(host).collect();
+            let is_covered = |own: &&Host| names.is_empty() || patterns::covering(own).iter().any(|name| names.contains(name));
+            let covered: Vec<_> = hosts.iter().filter(is_covered).cloned().collect();
+            names.extend(covered);
+            self.add_certificate(&tls.secret_name, names.into_iter().collect())?;
+        }
+        if !self.certified.is_empty() {
+            self.plan.shard.listeners.push(Listener { port: HTTPS_PORT, tls: true });
+        }
+        // A wildcard's rules are repeated for the TLS hosts that it covers, where the hosts' own rules must come first.
+        let mut rules: Vec<_> = spec.rules.iter().collect();
+        rules.sort_by_key(|rule| host(&rule.host));
+        for rule in rules {
+            for path in &rule.http.paths {
+                let parsed = self.annotations.path(path).map_err(|message| ("InvalidPath", message));
+                let (pattern, action) = match self.plan.check(parsed) {
+                    Some((pattern, rewrite)) => (pattern, self.action(&path.backend, rewrite)),
+                    // Dropping the path would hand its requests to a rule that may lack its restrictions.
+                    None => (patterns::literal_start(&path.path), Action::Respond(503)),
+                };
+                self.add(&host(&rule.host), pattern, action, !path.path.starts_with(ACME_PATH))?;
+            }
+        }
+        let Some(backend) = &spec.default_backend else { return Ok(()) };
+        // The default backend of a host would hide the rules without a host.
+        if !hosts.insert(Host::Any) {
+            hosts = [Host::Any].into();
+        }
+        let action = self.action(backend, None);
+        hosts.iter().try_for_each(|host| self.add(host, Path::Fallback, action.clone(), true))
+    }
+
+    fn add_certificate(&mut self, secret: &str, hosts: Vec<Host>) -> Result<(), Problem> {
+        self.plan.reserve(&hosts)?;
+        self.listed.extend_from_slice(&hosts);
+        let pair = match secret {
+            "" => Err(("InvalidCertificateRef", "an entry of spec.tls has no secretName".to_owned())),
+            name => self.view.key_pair(&self.plan.metadata.namespace, name),
+        };
+        let Some(KeyPair { chain, key }) = self.plan.check(pair) else { return Ok(()) };
+        self.certified.extend_from_slice(&hosts);
+        self.plan.add_certificate(self.view, Certificate { port: HTTPS_PORT, hosts, chain, key })
+    }
+
+    fn action(&mut self, backend: &IngressBackend, path: Option<Rewrite>) -> Action {
+        if let Some(code) = self.annotations.refusal {
+            return Action::Respond(code);
+        }
+        let backend = match &backend.service {
+            Some(service) => self.view.backend(&self.plan.metadata.namespace, &service.name, &service.port),
+            None => Err(("InvalidKind", "a backend must be a Service".to_owned())),
+        };
+        let Some(mut backend) = self.plan.check(backend) else { return Action::Respond(503) };
+        backend.protocol = self.annotations.protocol.unwrap_or(backend.protocol);
+        Action::Forward(Forward { backends: vec![backend], path, ..self.annotations.forward.clone() })
+    }
+
+    /// Adds a rule for HTTP, and for HTTPS where the certificate belongs to the Ingress's namespace.
+    fn add(&mut self, host: &Host, path: Path, action: Action, may_redirect: bool) -> Result<(), Problem> {
+        let route = Route { path, action, allowed_sources: self.annotations.allowed_sources.clone(), ..Route::default() };
+        let narrower = self.listed.iter().filter(|listed| covers(host, listed));
+        for name in narrower.chain([host]).collect::<BTreeSet<_>>() {
+            let mut has_tls = self.listed.contains(name);
+            match self.view.certificate_owner(HTTPS_PORT, name, &self.plan.shard.source, &self.certified) {
+                Some(owner) if owner.namespace == self.plan.metadata.namespace => {
+                    has_tls = true;
+                    self.plan.add_route(self.view, Route { port: HTTPS_PORT, host: name.clone(), ..route.clone() })?;
+                }
+                Some(owner) if has_tls => {
+                    self.plan.warnings.insert(("Conflict", foreign_certificate(name, &owner)));
+                }
+                _ => {}
+            }
+            let mut plain = Route { port: HTTP_PORT, host: name.clone(), ..route.clone() };
+            if has_tls && may_redirect && self.annotations.ssl_redirect {
+                plain.action =
+                    Action::Redirect(Redirect { status: 308, scheme: Some("https".to_owned()), ..Redirect::default() });
+            }
+            self.plan.add_route(self.view, plain)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,273 @@
+//! The ingress controller: compiles each Ingress, Gateway, HTTPRoute and GRPCRoute to a shard of the
+//! [routing table](kontiki_routes), publishes it, and writes the object's status and events.
+//!
+//! Compilation (`ingresses`, `gateways`, `routes`) does no IO. It reads caches through a `View`, which records its inputs,
+//! and returns a `Plan`. Secrets are watched only once an object needs a certificate. A disabled controller serves no class, and
+//! so withdraws what it has published.
+
+mod annotations;
+mod gateways;
+mod index;
+mod ingresses;
+mod objects;
+mod patterns;
+mod plan;
+mod routes;
+mod rules;
+mod secret;
+mod shard;
+#[cfg(test)]
+mod tests;
+mod view;
+mod watches;
+
+use std::{
+    cell::Cell,
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use kontiki_api::{
+    records::{self, NAMESPACE},
+    resources::{INGRESS_CLASSES, INGRESSES, ResourceKey, SECRETS},
+};
+use kontiki_client::{
+    Error,
+    events::{EventType, ObjectReference},
+    reflector::{Change, ObjectKey, Reflector, ReflectorOptions},
+};
+use kontiki_routes::{FIELD_SELECTOR, RECORD_KIND};
+use parking_lot::{Mutex, RwLock};
+use serde_json::{Value, json};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use self::{
+    index::Index,
+    plan::Plan,
+    secret::Secret,
+    shard::Stored,
+    view::{Caches, GatewayCaches, Problem, View},
+    watches::{Watches, synced},
+};
+use crate::{
+    conditional_write::{only_version, write_status},
+    context::context,
+    run::{self, Reconciled, ignore_not_found},
+};
+
+context!(Context reads services, namespaces, nodes);
+
+/// The name of the IngressClass and of the GatewayClass that the controller creates.
+pub const CLASS: &str = "kontiki";
+/// The controller name of the classes that it serves.
+pub const CONTROLLER: &str = "kontiki.io/ingress";
+/// If `true` on the namespace `kube-system`, Ingresses without a class are served while no other controller has an IngressClass.
+pub const CLASSLESS_ANNOTATION: &str = "kontiki.io/serve-classless-ingresses";
+/// How often an unchanged warning is repeated: well within an event's lifetime of an hour.
+const WARNING_INTERVAL: Duration = Duration::from_mins(25);
+/// The most warnings of one object that become events.
+const WARNINGS_MAX: usize = 20;
+
+struct Controller {
+    context: Arc<Context>,
+    index: Arc<Index>,
+    caches: Caches,
+    /// `None` while the caches sync.
+    gateway_api: RwLock<Option<Arc<GatewayCaches>>>,
+    shards: Reflector<Stored>,
+    needs_secrets: Notify,
+    /// When each current warning was last recorded.
+    warnings: Mutex<HashMap<ObjectKey, HashMap<Problem, Instant>>>,
+}
+
+/// Starts the controller.
+pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    let index = Arc::new(Index::new(run::queue("ingress")));
+    let [services, namespaces, nodes] = [&index; 3].map(Arc::clone);
+    context.services.on_change(move |change| services.changed("Service", &change.key.namespace, &change.key.name));
+    context.namespaces.on_change(move |change| namespaces.changed("Namespace", "", &change.key.name));
+    context.nodes.on_change(move |change| nodes.replace_node(change.old.as_deref(), change.new.as_deref()));
+    let watches = Watches { client: context.client().clone(), index, cancel: cancel.clone() };
+    let work = Box::pin(work(Arc::clone(context), watches));
+    Box::pin(async move {
+        cancel.run_until_cancelled(work).await;
+    })
+}
+
+async fn work(context: Arc<Context>, watches: Watches) {
+    let Watches { client, index, cancel } = &watches;
+    let [of_shards, of_secrets] = [index; 2].map(Arc::clone);
+    let on_shard = move |change: &Change<Stored>| of_shards.replace_shard(change.old.as_deref(), change.new.as_deref());
+    let on_secret = move |change: &Change<Secret>| of_secrets.changed("Secret", &change.key.namespace, &change.key.name);
+    let table = ReflectorOptions { namespace: NAMESPACE.into(), field_selector: FIELD_SELECTOR.into(), ..Default::default() };
+    let (secrets, prepared) = Reflector::<Secret>::prepare(client.clone(), SECRETS, ReflectorOptions::default(), |_| Vec::new());
+    let controller = Arc::new(Controller {
+        index: Arc::clone(index),
+        caches: Caches {
+            ingresses: watches.objects(Some(INGRESSES)),
+            classes: watches.objects(Some(INGRESS_CLASSES)),
+            services: Reflector::clone(&context.services),
+            namespaces: Reflector::clone(&context.namespaces),
+            secrets,
+        },
+        gateway_api: RwLock::default(),
+        shards: Reflector::start(client.clone(), SECRETS, table, on_shard, cancel.clone()),
+        needs_secrets: Notify::new(),
+        warnings: Mutex::default(),
+        context,
+    });
+    synced(&controller.caches.ingresses, "Ingresses").await;
+    synced(&controller.caches.classes, "IngressClasses").await;
+    synced(&controller.shards, "Secrets").await;
+    index.queue.add(index::key("IngressClass", "", CLASS));
+    index.queue.add(index::key("GatewayClass", "", CLASS));
+    let watch_secrets = async {
+        controller.needs_secrets.notified().await;
+        prepared.start(on_secret, cancel.clone());
+        synced(&controller.caches.secrets, "Secrets").await;
+        index.changed("Secret", "", "");
+    };
+    let workers = run::controller(&controller, &index.queue, "ingress", cancel.clone(), reconcile);
+    tokio::join!(workers, watch_secrets, watches.gateway_api(&controller.gateway_api));
+}
+
+/// Compiles the view's reader. Returns `None` if the object does not exist.
+fn compile(view: &View<'_>, api: Option<&GatewayCaches>) -> Option<Plan> {
+    let (namespace, (kind, name)) = (&view.reader.namespace, view.reader.name.split_once('/')?);
+    Some(match kind {
+        "IngressClass" => Plan::new(kind, &*view.caches.classes.get("", name)?),
+        "Ingress" => ingresses::compile(view, &*view.caches.ingresses.get(namespace, name)?),
+        "GatewayClass" => gateways::compile_class(view, &*api?.classes.get("", name)?),
+        "Gateway" => gateways::compile(view, api?, &*api?.gateways.get(namespace, name)?),
+        "HTTPRoute" => routes::compile(view, api?, kind, &*api?.http_routes.get(namespace, name)?),
+        "GRPCRoute" => routes::compile(view, api?, kind, &*api?.grpc_routes.get(namespace, name)?),
+        _ => return None,
+    })
+}
+
+async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
+    let Controller { context, index, caches, .. } = &*controller;
+    let (kind, name) = key.name.split_once('/').unwrap_or_default();
+    let built_in = [INGRESSES, INGRESS_CLASSES].into_iter().find(|resource| resource.kind == kind);
+    index.untrack(&key);
+    if built_in.is_none() {
+        index.track(&key, index::key("CRD", "", ""));
+    }
+    let api = controller.gateway_api.read().clone();
+    if built_in.is_none() && api.is_none() {
+        return Ok(None);
+    }
+    let resource = built_in.or_else(|| api.as_ref()?.resources.iter().copied().find(|resource| resource.kind == kind));
+    let record = shard::digest(&key.to_string());
+    let stored = controller.shards.get(NAMESPACE, &records::secret_name(RECORD_KIND, &record));
+    let plan = {
+        let (is_enabled, is_published) = (context.options.ingress, stored.is_some());
+        let view = View {
+            reader: &key,
+            index,
+            caches,
+            is_enabled,
+            is_published,
+            now: Timestamp::now(),
+            needs_secrets: Cell::new(false),
+        };
+        let plan = compile(&view, api.as_deref());
+        if view.needs_secrets.get() {
+            controller.needs_secrets.notify_one();
+            return Ok(None);
+        }
+        plan
+    };
+    match (plan, resource) {
+        (Some(plan), Some(resource)) => controller.apply(&key, resource, plan, &record, stored.as_deref()).await,
+        _ if kind.ends_with("Class") && name == CLASS => controller.create_class(resource).await.map(|()| None),
+        _ => {
+            index.untrack(&key);
+            controller.warnings.lock().remove(&key);
+            controller.publish(&Plan::default(), &record, stored.as_deref()).await.map(|()| None)
+        }
+    }
+}
+
+impl Controller {
+    async fn create_class(&self, resource: Option<ResourceKey>) -> Result<(), Error> {
+        let Some(resource) = resource.filter(|_| self.context.options.ingress) else { return Ok(()) };
+        let spec =
+            if resource == INGRESS_CLASSES { json!({"controller": CONTROLLER}) } else { json!({"controllerName": CONTROLLER}) };
+        let class =
+            json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": {"name": CLASS}, "spec": spec});
+        self.context.client().create::<Value>(resource, "", &class).await.map(drop)
+    }
+
+    async fn apply(
+        &self,
+        key: &ObjectKey,
+        resource: ResourceKey,
+        mut plan: Plan,
+        record: &str,
+        stored: Option<&Stored>,
+    ) -> Reconciled {
+        let writes = async {
+            let status = write_status(&self.context, resource, &plan.metadata, &plan.old_status, &plan.status);
+            if !plan.is_empty() {
+                self.publish(&plan, record, stored).await?;
+                return status.await;
+            }
+            // The shard shows that the status is this controller's, so it is deleted last. A failed write must not keep it.
+            match status.await {
+                Err(error) if error.is_conflict() => Err(error),
+                written => self.publish(&plan, record, stored).await.and(written),
+            }
+        };
+        let result = Box::pin(writes).await;
+        if let Some(error) = result.as_ref().err().filter(|error| !error.is_conflict() && !error.is_already_exists()) {
+            plan.warnings.insert(("FailedSync", error.to_string()));
+        }
+        self.record_warnings(key, resource, &plan);
+        result.map(|()| (!plan.warnings.is_empty()).then_some(WARNING_INTERVAL))
+    }
+
+    /// Creates, updates or deletes the plan's shard.
+    async fn publish(&self, plan: &Plan, record: &str, stored: Option<&Stored>) -> Result<(), Error> {
+        let (client, name) = (self.context.client(), records::secret_name(RECORD_KIND, record));
+        if plan.is_empty() {
+            let Some(stored) = stored else { return Ok(()) };
+            let options = only_version(&stored.uid, &stored.resource_version);
+            return ignore_not_found(client.delete(SECRETS, NAMESPACE, &name, &options).await);
+        }
+        let encoded = records::encode(RECORD_KIND, record, &plan.shard);
+        let mut secret = encoded.map_err(|error| Error::Encode { path: name.clone(), message: error.to_string() })?;
+        match stored {
+            None => client.create::<Value>(SECRETS, NAMESPACE, &secret).await.map(drop),
+            Some(stored) if stored.has_contents_of(&secret) => Ok(()),
+            Some(stored) => {
+                secret["metadata"]["resourceVersion"] = json!(stored.resource_version);
+                client.update::<Value>(SECRETS, NAMESPACE, &name, &secret).await.map(drop)
+            }
+        }
+    }
+
+    fn record_warnings(&self, key: &ObjectKey, resource: ResourceKey, plan: &Plan) {
+        let object = ObjectReference {
+            api_version: resource.api_version(),
+            kind: resource.kind.to_owned(),
+            namespace: plan.metadata.namespace.clone(),
+            name: plan.metadata.name.clone(),
+            uid: plan.metadata.uid.clone(),
+            ..ObjectReference::default()
+        };
+        let mut all = self.warnings.lock();
+        let earlier = all.remove(key).unwrap_or_default();
+        for warning in plan.warnings.iter().take(WARNINGS_MAX) {
+            let recent = earlier.get(warning).copied().filter(|at| at.elapsed() < WARNING_INTERVAL);
+            if recent.is_none() {
+                self.context.recorder.by("ingress-controller").event(&object, EventType::Warning, warning.0, &warning.1);
+            }
+            all.entry(key.clone()).or_default().insert(warning.clone(), recent.unwrap_or_else(Instant::now));
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Host and path patterns.
+
+use kontiki_routes::{Host, Path, REGEX_SIZE_LIMIT};
+
+/// Parses a host name. `wildcard` is the API's meaning of `*.`.
+pub fn host(name: &str, wildcard: fn(String) -> Host) -> Host {
+    match name.strip_prefix("*.") {
+        Some(domain) => wildcard(domain.to_owned()),
+        None if name.is_empty() => Host::Any,
+        None => Host::Exact(name.to_owned()),
+    }
+}
+
+pub fn display(host: &Host) -> String {
+    match host {
+        Host::Exact(name) => name.clone(),
+        Host::OneLabel(domain) | Host::Subdomains(domain) => format!("*.{domain}"),
+        Host::Any => "*".to_owned(),
+    }
+}
+
+/// Whether `outer` matches the names that `inner` does. The two kinds of wildcard count as equal.
+pub fn covers(outer: &Host, inner: &Host) -> bool {
+    outer.matches(&display(inner))
+}
+
+/// Every pattern that [`covers`] `host`.
+pub fn covering(host: &Host) -> Vec<Host> {
+    let name = display(host);
+    let domains = || name.match_indices('.').map(|(dot, _)| name[dot + 1..].to_owned());
+    domains().take(1).map(Host::OneLabel).chain(domains().map(Host::Subdomains)).chain([host.clone(), Host::Any]).collect()
+}
+
+pub fn intersection(one: &Host, other: &Host) -> Option<Host> {
+    if covers(one, other) { Some(other.clone()) } else { covers(other, one).then(|| one.clone()) }
+}
+
+pub fn prefix(path: &str) -> Path {
+    let trimmed = path.trim_end_matches('/');
+    Path::Prefix(if trimmed.is_empty() { "/" } else { trimmed }.to_owned())
+}
+
+/// Validates a user's regular expression, and puts it between `before` and `after`.
+pub fn regex(before: &str, expression: &str, after: &str) -> Result<Path, String> {
+    let pattern = format!("{before}(?:{expression}){after}");
+    match regex::RegexBuilder::new(&pattern).size_limit(REGEX_SIZE_LIMIT).build() {
+        Ok(_) => Ok(Path::Regex { pattern, length: expression.len() }),
+        Err(error) => Err(format!("regular expression {expression:?}: {}", error.to_string().lines().last().unwrap_or_default())),
+    }
+}
+
+/// Stands in for an invalid regular expression: matches the paths that begin with its leading plain characters.
+pub fn literal_start(expression: &str) -> Path {
+    let start: String = expression.chars().take_while(|c| c.is_ascii_alphanumeric() || "/-_".contains(*c)).take(256).collect();
+    Path::Regex { pattern: format!("(?i)^{start}"), length: expression.len() }
+}

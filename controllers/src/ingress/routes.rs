@@ -1,0 +1,85 @@
+//! Compiles an HTTPRoute or a GRPCRoute: adds its rules to its parents' listeners, and reports the result for each parent.
+
+use std::collections::BTreeSet;
+
+use kontiki_routes::{self as table, Host};
+use serde_json::{Value, json};
+
+use super::{
+    CONTROLLER,
+    gateways::{ListenerState, attach, parent_gateway},
+    objects::{Gateway, Listener, Object, Route, source},
+    patterns::covers,
+    plan::{Plan, foreign_certificate, unless},
+    rules::Rules,
+    view::{GatewayCaches, Problem, View},
+};
+
+pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<Route>) -> Plan {
+    let mut plan = Plan::new(kind, route);
+    let (mut parents, mut targets) = (Vec::new(), BTreeSet::new());
+    for parent in &route.spec.parent_refs {
+        let Some((namespace, name)) = parent_gateway(route, parent) else { continue };
+        let Some(gateway) = view.get(&api.gateways, "Gateway", namespace, name) else { continue };
+        let class = view.get(&api.classes, "GatewayClass", "", &gateway.spec.gateway_class_name);
+        if class.is_some_and(|class| view.serves(&class.spec)) {
+            let attached = attach(view, &gateway, kind, route, parent);
+            for (listener, host) in attached.iter().flatten() {
+                if plan.check(serves(view, api, &gateway, listener, host)) == Some(true) {
+                    targets.insert((listener.port, host.clone()));
+                }
+            }
+            parents.push((parent, attached.err()));
+        }
+    }
+    let rules = Rules::compile(view, api, &plan.shard.source, if parents.is_empty() { &[] } else { route.spec.rules.as_slice() });
+    let added = targets.iter().try_for_each(|(port, host)| {
+        rules
+            .routes
+            .iter()
+            .try_for_each(|rule| plan.add_route(view, table::Route { port: *port, host: host.clone(), ..rule.clone() }))
+    });
+    let rejection = added.err().or_else(|| rules.unsupported.clone().filter(|_| !rules.has_valid_rule));
+
+    // Other controllers' entries keep their contents and their order, so that two controllers do not undo each other's writes.
+    let mut statuses = route.status["parents"].as_array().cloned().unwrap_or_default();
+    statuses.retain(|old| old["controllerName"] != CONTROLLER || parents.iter().any(|(parent, _)| old["parentRef"] == **parent));
+    for (parent, unattached) in parents {
+        let rejection = unattached.as_ref().or(rejection.as_ref());
+        let mut wanted = vec![unless("Accepted", rejection), unless("ResolvedRefs", rules.unresolved.as_ref())];
+        if rejection.is_none() && rules.unsupported.is_some() {
+            wanted.push(("PartiallyInvalid", true, rules.unsupported.as_ref()));
+        }
+        plan.warnings.extend(wanted.iter().filter_map(|(_, _, problem)| problem.cloned()));
+        let entry = |old: &Value| {
+            let conditions = plan.conditions(view, old, &wanted);
+            json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": conditions})
+        };
+        match statuses.iter_mut().find(|old| old["controllerName"] == CONTROLLER && old["parentRef"] == *parent) {
+            Some(old) => *old = entry(old),
+            None => statuses.push(entry(&Value::Null)),
+        }
+    }
+    plan.status = json!({"parents": statuses});
+    plan
+}
+
+/// Whether requests for `host` reach this listener: it is valid, the most specific one, and presents its namespace's certificate.
+fn serves(
+    view: &View<'_>,
+    api: &GatewayCaches,
+    gateway: &Object<Gateway>,
+    listener: &Listener,
+    host: &Host,
+) -> Result<bool, Problem> {
+    let matching = gateway.spec.listeners.iter().filter(|other| other.port == listener.port && covers(&other.host(), host));
+    let is_hidden = matching.map(|other| other.host().precedence()).min() < Some(listener.host().precedence());
+    if is_hidden || ListenerState::of(view, api, gateway, listener).problem().is_some() {
+        return Ok(false);
+    }
+    let own = source("Gateway", &gateway.metadata);
+    match listener.has_tls().then(|| view.certificate_owner(listener.port, host, &own, &[listener.host()])).flatten() {
+        Some(owner) if owner.namespace != own.namespace => Err(("Conflict", foreign_certificate(host, &owner))),
+        _ => Ok(true),
+    }
+}

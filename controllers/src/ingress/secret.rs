@@ -1,0 +1,44 @@
+//! A Secret reduced to its TLS certificate and key, which are validated once, on first use.
+
+use std::sync::OnceLock;
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use rustls::{crypto::ring::default_provider, sign::CertifiedKey};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use serde::Deserialize;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Secret {
+    data: KeyPair,
+    #[serde(skip)]
+    decoded: OnceLock<Result<KeyPair, String>>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct KeyPair {
+    #[serde(rename = "tls.crt")]
+    pub chain: String,
+    #[serde(rename = "tls.key")]
+    pub key: String,
+}
+
+impl Secret {
+    /// Returns both in PEM. An error never quotes the Secret's contents.
+    pub fn key_pair(&self) -> Result<KeyPair, String> {
+        self.decoded.get_or_init(|| validate(KeyPair { chain: decode(&self.data.chain), key: decode(&self.data.key) })).clone()
+    }
+}
+
+fn decode(data: &str) -> String {
+    String::from_utf8_lossy(&BASE64_STANDARD.decode(data).unwrap_or_default()).replace('\u{feff}', "")
+}
+
+fn validate(pair: KeyPair) -> Result<KeyPair, String> {
+    let chain = CertificateDer::pem_slice_iter(pair.chain.as_bytes()).collect::<Result<Vec<_>, _>>();
+    let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or("tls.crt is not a PEM certificate")?;
+    let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).map_err(|_| "tls.key is not a PEM private key")?;
+    CertifiedKey::from_der(chain, key, &default_provider()).map_err(|error| format!("unusable key pair: {error}"))?;
+    Ok(pair)
+}

@@ -1,0 +1,139 @@
+//! Compiles sets of objects, and checks where the resulting table sends a request.
+#![allow(clippy::unwrap_used)]
+
+mod gateway_api;
+mod ingress_api;
+
+use std::{cell::Cell, collections::BTreeMap};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use jiff::Timestamp;
+use kontiki_api::{object::meta, records};
+use kontiki_client::reflector::{ObjectKey, Reflector};
+use kontiki_routes::{Action, Backend, PORTS_ANNOTATION, Path, RECORD_KIND, Route};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::{
+    CONTROLLER, compile,
+    index::{Index, key},
+    plan::Plan,
+    shard::Stored,
+    view::{Caches, GatewayCaches, View},
+};
+use crate::{node_lifecycle::Node, run};
+
+/// `id` is `NAMESPACE/NAME` or `NAME`.
+fn object(kind: &str, id: &str, spec: Value) -> Value {
+    let (namespace, name) = id.split_once('/').unwrap_or(("", id));
+    json!({"kind": kind, "metadata": {"namespace": namespace, "name": name, "generation": 7}, "spec": spec})
+}
+
+fn with(mut object: Value, path: &str, value: Value) -> Value {
+    *path.split('.').fold(&mut object, |parent, field| &mut parent[field]) = value;
+    object
+}
+
+fn secret(id: &str) -> Value {
+    let pair = rcgen::generate_simple_self_signed(["example.com".to_owned()]).unwrap();
+    let encode = |pem: String| BASE64_STANDARD.encode(format!("\u{feff}{}", pem.replace('\n', "\r\n")));
+    let data = json!({"tls.crt": encode(pair.cert.pem()), "tls.key": encode(pair.signing_key.serialize_pem())});
+    with(object("Secret", id, json!({})), "data", data)
+}
+
+fn node() -> Value {
+    let (ready, address) = (json!({"type": "Ready", "status": "True"}), json!({"type": "InternalIP", "address": "192.0.2.1"}));
+    let metadata = json!({"name": "n", "annotations": {PORTS_ANNOTATION: "80,443"}});
+    json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": {"conditions": [ready], "addresses": [address]}})
+}
+
+fn cache<T: DeserializeOwned + Send + Sync + 'static>(objects: &[Value], kind: &str) -> Reflector<T> {
+    let entry = |one: &Value| (ObjectKey::new(meta::namespace(one), meta::name(one)), T::deserialize(one).unwrap());
+    Reflector::fixed(objects.iter().filter(|one| one["kind"] == kind).map(entry))
+}
+
+struct Table {
+    /// By the object's name.
+    plans: BTreeMap<String, Plan>,
+    index: Index,
+}
+
+impl Table {
+    /// Objects are given from the oldest to the newest. The Services `a/one`, `a/two` and `b/three` and the GatewayClass exist.
+    fn of(objects: impl IntoIterator<Item = Value>) -> Self {
+        let ports = json!({"ports": [{"name": "web", "port": 80, "protocol": "TCP"}]});
+        let services = ["a/one", "a/two", "b/three"].map(|id| object("Service", id, ports.clone()));
+        let class = object("GatewayClass", "kontiki", json!({"controllerName": CONTROLLER}));
+        let dated =
+            |(one, second): (Value, i64)| with(one, "metadata.creationTimestamp", json!(Timestamp::from_second(second).unwrap()));
+        let all: Vec<_> = services.into_iter().chain([class]).chain(objects).zip(1..).map(dated).collect();
+        let caches = Caches {
+            ingresses: cache(&all, "Ingress"),
+            classes: cache(&all, "IngressClass"),
+            services: cache(&all, "Service"),
+            namespaces: cache(&all, "Namespace"),
+            secrets: cache(&all, "Secret"),
+        };
+        let api = GatewayCaches {
+            resources: Vec::new(),
+            classes: cache(&all, "GatewayClass"),
+            gateways: cache(&all, "Gateway"),
+            http_routes: cache(&all, "HTTPRoute"),
+            grpc_routes: cache(&all, "GRPCRoute"),
+            grants: cache(&all, "ReferenceGrant"),
+        };
+        let (index, mut plans) = (Index::new(run::queue("ingress_test")), BTreeMap::new());
+        index.replace_node(None, Some(&serde_json::from_value::<Node>(node()).unwrap()));
+        for one in &all {
+            let reader = &key(one["kind"].as_str().unwrap(), meta::namespace(one), meta::name(one));
+            let (now, needs_secrets, is_published) = (Timestamp::now(), Cell::new(false), one["status"].is_object());
+            let view = View { reader, index: &index, caches: &caches, is_enabled: true, is_published, now, needs_secrets };
+            if let Some(plan) = compile(&view, Some(&api)) {
+                index.replace_shard(None, Some(&stored(&plan)));
+                plans.insert(meta::name(one).to_owned(), plan);
+            }
+        }
+        Self { plans, index }
+    }
+
+    /// The route of a request `PORT HOST PATH [HEADER=VALUE]...`.
+    fn route(&self, request: &str) -> Option<&Route> {
+        let words: Vec<_> = request.split(' ').collect();
+        let matches = |route: &Route| {
+            let has_path = match &route.path {
+                Path::Exact(path) => path == words[2],
+                Path::Prefix(prefix) => prefix == "/" || format!("{}/", words[2]).starts_with(&format!("{prefix}/")),
+                Path::Regex { pattern, .. } => regex::Regex::new(pattern).unwrap().is_match(words[2]),
+                Path::Fallback => true,
+            };
+            let has_headers = route.headers.iter().all(|(name, value)| request.contains(&format!(" {name}={value}")));
+            words[0].parse::<u16>() == Ok(route.port) && route.host.matches(words[1]) && has_path && has_headers
+        };
+        let all = self.plans.values().flat_map(|plan| plan.shard.routes.iter().map(move |route| (route, &plan.shard.source)));
+        all.filter(|&(route, _)| matches(route)).min_by_key(|&(route, source)| route.precedence(source)).map(|(route, _)| route)
+    }
+
+    /// Checks lines of `REQUEST -> RESULT`, where the result is the Services' names or a status code.
+    #[track_caller]
+    fn check(&self, lines: &[&str]) {
+        for line in lines {
+            let (request, expected) = line.split_once(" -> ").unwrap();
+            let name = |backend: &Backend| backend.service.as_ref().map_or("500", |service| service.name.as_str()).to_owned();
+            let result = match self.route(request).map(|route| &route.action) {
+                Some(Action::Forward(forward)) => forward.backends.iter().map(name).collect::<Vec<_>>().join(" "),
+                Some(Action::Redirect(redirect)) => redirect.status.to_string(),
+                Some(Action::Respond(code)) => code.to_string(),
+                None => "404".to_owned(),
+            };
+            assert_eq!(result, expected, "{request}");
+        }
+    }
+
+    fn warnings(&self, name: &str) -> String {
+        self.plans[name].warnings.iter().map(|(reason, _)| *reason).collect::<Vec<_>>().join(" ")
+    }
+}
+
+fn stored(plan: &Plan) -> Stored {
+    records::encode(RECORD_KIND, "", &plan.shard).unwrap().into()
+}

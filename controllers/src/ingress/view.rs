@@ -1,0 +1,141 @@
+//! The cluster as one object's compilation reads it. Each read is tracked, so that a change recompiles only its readers.
+
+use std::{cell::Cell, sync::Arc};
+
+use jiff::Timestamp;
+use kontiki_api::resources::ResourceKey;
+use kontiki_client::reflector::{ObjectKey, Reflector};
+use kontiki_routes::{Backend, Host, Protocol, ServicePort, Source};
+use serde::de::DeserializeOwned;
+
+use super::{
+    CONTROLLER,
+    index::{Index, key},
+    objects::{Class, GATEWAY_GROUP, Gateway, Grant, Ingress, Object, Port, Reference, Route},
+    patterns,
+    secret::{KeyPair, Secret},
+    shard::name_claim,
+};
+use crate::{endpoint_slice::Service, namespace::Namespace};
+
+/// The reason and the message of a condition or an event.
+pub type Problem = (&'static str, String);
+
+pub struct Caches {
+    pub ingresses: Reflector<Object<Ingress>>,
+    pub classes: Reflector<Object<Class>>,
+    pub services: Reflector<Service>,
+    pub namespaces: Reflector<Namespace>,
+    pub secrets: Reflector<Secret>,
+}
+
+/// The cache of a kind whose CRD is absent is empty.
+pub struct GatewayCaches {
+    pub resources: Vec<ResourceKey>,
+    pub classes: Reflector<Object<Class>>,
+    pub gateways: Reflector<Object<Gateway>>,
+    pub http_routes: Reflector<Object<Route>>,
+    pub grpc_routes: Reflector<Object<Route>>,
+    pub grants: Reflector<Object<Grant>>,
+}
+
+pub struct View<'a> {
+    pub reader: &'a ObjectKey,
+    pub index: &'a Index,
+    pub caches: &'a Caches,
+    pub is_enabled: bool,
+    /// Whether the reader has a shard in the table.
+    pub is_published: bool,
+    pub now: Timestamp,
+    /// Set by a read of the Secrets before their cache has synced. The result of the compilation is then void.
+    pub needs_secrets: Cell<bool>,
+}
+
+impl View<'_> {
+    pub fn track(&self, kind: &str, namespace: &str, name: &str) {
+        self.index.track(self.reader, key(kind, namespace, name));
+    }
+
+    pub fn get<T>(&self, cache: &Reflector<T>, kind: &str, namespace: &str, name: &str) -> Option<Arc<T>>
+    where
+        T: DeserializeOwned + Send + Sync + 'static,
+    {
+        self.track(kind, namespace, name);
+        cache.get(namespace, name)
+    }
+
+    pub fn serves(&self, class: &Class) -> bool {
+        self.is_enabled && class.controller == CONTROLLER && class.parameters.is_none()
+    }
+
+    pub fn addresses(&self, port: u16) -> Vec<String> {
+        self.track("port", "", &port.to_string());
+        self.index.addresses(port)
+    }
+
+    pub fn holder(&self, claim: &str) -> Option<Source> {
+        self.track("claim", "", claim);
+        self.index.holder(claim)
+    }
+
+    /// The object whose certificate is presented for `host`, given that `own` has certificates for `own_hosts`.
+    pub fn certificate_owner(&self, port: u16, host: &Host, own: &Source, own_hosts: &[Host]) -> Option<Source> {
+        let candidates = patterns::covering(host).into_iter().filter_map(|pattern| {
+            let holder = self.holder(&name_claim(port, &pattern));
+            let oldest = holder.into_iter().chain(own_hosts.contains(&pattern).then(|| own.clone())).min()?;
+            Some((pattern.precedence(), oldest))
+        });
+        candidates.min().map(|(_, owner)| owner)
+    }
+
+    pub fn key_pair(&self, namespace: &str, name: &str) -> Result<KeyPair, Problem> {
+        self.track("Secret", "", "");
+        if !self.caches.secrets.is_synced() {
+            self.needs_secrets.set(true);
+        }
+        let secret = self.get(&self.caches.secrets, "Secret", namespace, name).ok_or_else(|| "not found".to_owned());
+        let pair = secret.and_then(|secret| secret.key_pair());
+        pair.map_err(|error| ("InvalidCertificateRef", format!("Secret {namespace}/{name}: {error}")))
+    }
+
+    /// Resolves a Service's port. The protocol is the port's `appProtocol`.
+    pub fn backend(&self, namespace: &str, name: &str, port: &Port) -> Result<Backend, Problem> {
+        let problem = |what: &str| ("BackendNotFound", format!("Service {namespace}/{name} {what}"));
+        let service = self.get(&self.caches.services, "Service", namespace, name).ok_or_else(|| problem("does not exist"))?;
+        if service.spec.r#type == "ExternalName" {
+            return Err(problem("has the type ExternalName, which could reach another namespace without a grant"));
+        }
+        let mut ports = service.spec.ports.iter().filter(|own| own.protocol == "TCP");
+        let Some(found) = ports.find(|own| if port.name.is_empty() { own.port == port.number } else { own.name == port.name })
+        else {
+            let port = if port.name.is_empty() { port.number.to_string() } else { port.name.clone() };
+            return Err(problem(&format!("has no TCP port {port}")));
+        };
+        let protocol = match found.app_protocol.as_deref() {
+            Some("kubernetes.io/h2c" | "grpc") => Protocol::Http2,
+            Some("kubernetes.io/wss" | "https") => Protocol::Http1Tls,
+            _ => Protocol::Http1,
+        };
+        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        let service = Some(ServicePort { namespace, name, port: found.port, port_name: found.name.clone() });
+        Ok(Backend { weight: 1, service, protocol })
+    }
+
+    /// Returns the namespace of a reference's target, if it is the referrer's own or has a matching ReferenceGrant.
+    pub fn granted<'r>(&self, api: &GatewayCaches, from: &'r Source, to: &'r Reference) -> Result<&'r str, Problem> {
+        let Some(namespace) = to.namespace.as_deref().filter(|namespace| *namespace != from.namespace) else {
+            return Ok(&from.namespace);
+        };
+        let is_from = |one: &Reference| {
+            one.group == GATEWAY_GROUP && one.kind == from.kind && one.namespace.as_ref() == Some(&from.namespace)
+        };
+        let is_to =
+            |one: &Reference| one.group == to.group && one.kind == to.kind && (one.name.is_empty() || one.name == to.name);
+        self.track("ReferenceGrant", namespace, "");
+        let grants = api.grants.in_namespace(namespace);
+        if grants.iter().any(|grant| grant.spec.from.iter().any(is_from) && grant.spec.to.iter().any(is_to)) {
+            return Ok(namespace);
+        }
+        Err(("RefNotPermitted", format!("no ReferenceGrant in the namespace {namespace} permits the {} {}", to.kind, to.name)))
+    }
+}

@@ -1,0 +1,122 @@
+//! The controller's own watches. Those of Gateway API run only while their CRDs exist.
+
+use std::{sync::Arc, time::Duration};
+
+use kontiki_api::resources::{CUSTOM_RESOURCE_DEFINITIONS, ResourceKey};
+use kontiki_client::{
+    Client,
+    reflector::{Change, Reflector, ReflectorOptions},
+};
+use parking_lot::RwLock;
+use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    index::{Index, key},
+    objects::{Crd, GATEWAY_GROUP, Object},
+    view::GatewayCaches,
+};
+
+const GATEWAY_KINDS: [(&str, &str); 5] = [
+    ("GatewayClass", "gatewayclasses"),
+    ("Gateway", "gateways"),
+    ("HTTPRoute", "httproutes"),
+    ("GRPCRoute", "grpcroutes"),
+    ("ReferenceGrant", "referencegrants"),
+];
+
+#[derive(Clone)]
+pub struct Watches {
+    pub client: Client,
+    pub index: Arc<Index>,
+    pub cancel: CancellationToken,
+}
+
+impl Watches {
+    /// Enqueues each changed object, and also its readers if its spec changed. Without a resource, the cache stays empty.
+    pub fn objects<S>(&self, resource: Option<ResourceKey>) -> Reflector<Object<S>>
+    where
+        S: Default + DeserializeOwned + Send + Sync + 'static,
+    {
+        let Some(resource) = resource else { return Reflector::fixed([]) };
+        let (index, kind) = (Arc::clone(&self.index), resource.kind);
+        let on_change = move |change: &Change<Object<S>>| {
+            let (namespace, name) = (&change.key.namespace, &change.key.name);
+            index.queue.add(key(kind, namespace, name));
+            let version = |one: &Arc<Object<S>>| (one.metadata.uid.clone(), one.metadata.generation);
+            if kind == "IngressClass" || change.old.as_ref().map(version) != change.new.as_ref().map(version) {
+                index.changed(kind, namespace, name);
+                index.changed(kind, namespace, "");
+                if kind.ends_with("Route") {
+                    index.routes_changed();
+                }
+            }
+        };
+        Reflector::start(self.client.clone(), resource, ReflectorOptions::default(), on_change, self.cancel.clone())
+    }
+
+    /// Keeps `current` set to synced caches of the installed Gateway API kinds. Never returns.
+    pub async fn gateway_api(&self, current: &RwLock<Option<Arc<GatewayCaches>>>) {
+        let changed = Arc::new(Notify::new());
+        let notify = Arc::clone(&changed);
+        let on_change = move |change: &Change<Crd>| {
+            if change.key.name.ends_with(GATEWAY_GROUP) {
+                notify.notify_one();
+            }
+        };
+        let (client, all) = (self.client.clone(), ReflectorOptions::default());
+        let crds = Reflector::start(client, CUSTOM_RESOURCE_DEFINITIONS, all, on_change, self.cancel.clone());
+        synced(&crds, "CRDs").await;
+        loop {
+            let watches = Self { cancel: self.cancel.child_token(), ..self.clone() };
+            let install = async {
+                let caches = watches.gateway_caches(&crds).await;
+                *current.write() = Some(Arc::new(caches));
+                self.index.changed("CRD", "", "");
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                biased;
+                () = changed.notified() => {}
+                () = install => {}
+            }
+            *current.write() = None;
+            watches.cancel.cancel();
+        }
+    }
+
+    async fn gateway_caches(&self, crds: &Reflector<Crd>) -> GatewayCaches {
+        let resources = GATEWAY_KINDS.map(|(kind, plural)| {
+            let crd = crds.get("", &format!("{plural}.{GATEWAY_GROUP}"))?;
+            let is_served = |name: &&str| crd.spec.versions.iter().any(|version| version.served && version.name == *name);
+            let version = ["v1", "v1beta1"].into_iter().find(is_served)?;
+            Some(ResourceKey { group: GATEWAY_GROUP, version, plural, kind, namespaced: kind != "GatewayClass" })
+        });
+        let [classes, gateways, http_routes, grpc_routes, grants] = resources;
+        let caches = GatewayCaches {
+            resources: resources.into_iter().flatten().collect(),
+            classes: self.objects(classes),
+            gateways: self.objects(gateways),
+            http_routes: self.objects(http_routes),
+            grpc_routes: self.objects(grpc_routes),
+            grants: self.objects(grants),
+        };
+        synced(&caches.classes, "GatewayClasses").await;
+        synced(&caches.gateways, "Gateways").await;
+        synced(&caches.http_routes, "HTTPRoutes").await;
+        synced(&caches.grpc_routes, "GRPCRoutes").await;
+        synced(&caches.grants, "ReferenceGrants").await;
+        caches
+    }
+}
+
+/// Waits for a cache's first list. It never returns if the watch stops before that: an empty cache would withdraw routes.
+pub async fn synced<T: DeserializeOwned + Send + Sync + 'static>(cache: &Reflector<T>, kind: &str) {
+    while tokio::time::timeout(Duration::from_secs(30), cache.synced()).await.is_err() {
+        tracing::warn!(kind, "the ingress controller cannot list a kind; routes that depend on it are not updated");
+    }
+    if !cache.is_synced() {
+        std::future::pending::<()>().await;
+    }
+}
