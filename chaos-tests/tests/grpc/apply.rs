@@ -1,5 +1,6 @@
 //! The commands that read manifests or change objects.
 
+mod imperative;
 mod kubectl;
 mod workloads;
 
@@ -13,6 +14,8 @@ use crate::Test;
 
 pub const TESTS: &[(&str, Test)] = &[
     ("commands_have_the_output_and_effect_of_kubectl", kubectl::commands_match),
+    ("imperative_commands_behave_as_kubectl", imperative::commands_match),
+    ("config_changes_contexts_as_kubectl", imperative::contexts),
     ("wait_explains_and_atomic_restores", workloads::wait_and_atomic),
 ];
 

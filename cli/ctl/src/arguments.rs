@@ -28,12 +28,17 @@ pub fn move_subcommand_first(arguments: &mut [OsString]) {
 /// Replaces `--flag=true` with `--flag` and removes `--flag=false`, for the flags of `program` that take no value.
 #[must_use]
 pub fn rewrite_booleans(program: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
-    let (mut command, mut rewritten) = (program, Vec::<OsString>::new());
+    // A subcommand inherits flags from its parents.
+    let (mut commands, mut rewritten) = (vec![program], Vec::<OsString>::new());
     let mut arguments = arguments.into_iter().peekable();
     rewritten.extend(arguments.next());
     while let Some(argument) = arguments.next_if(|argument| argument != "--") {
-        command = command.find_subcommand(&argument).unwrap_or(command);
-        match argument.to_str().and_then(|text| text.split_once('=')).filter(|(flag, _)| is_switch(command, flag)) {
+        commands.extend(commands.last().copied().and_then(|command| command.find_subcommand(&argument)));
+        match argument
+            .to_str()
+            .and_then(|text| text.split_once('='))
+            .filter(|(flag, _)| commands.iter().any(|command| is_switch(command, flag)))
+        {
             Some((flag, "true" | "True" | "TRUE" | "t" | "T" | "1")) => rewritten.push(flag.into()),
             Some((flag, "false" | "False" | "FALSE" | "f" | "F" | "0")) => rewritten.retain(|earlier| earlier != flag),
             _ => rewritten.push(argument),

@@ -36,7 +36,7 @@ impl DryRun {
 #[command(about = None, long_about = None)]
 pub struct DryRunFlag {
     /// Change nothing
-    #[arg(long = "dry-run", value_enum, value_name = "MODE", default_value = "none")]
+    #[arg(long = "dry-run", global = true, value_enum, value_name = "MODE", default_value = "none")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     pub mode: DryRun,
 }

@@ -8,9 +8,11 @@
 
 mod api_resources;
 pub mod arguments;
+mod auth;
 mod changes;
 mod cluster_info;
 pub mod completion;
+mod config;
 mod connection;
 mod describe;
 pub mod discovery;
@@ -30,6 +32,7 @@ pub mod session;
 pub mod table;
 pub mod targets;
 mod top;
+mod unsupported;
 mod version;
 
 use std::{ffi::OsString, process::ExitCode};
@@ -54,6 +57,12 @@ enum Command {
     Changes(changes::Command),
     #[command(flatten)]
     Pods(pods::Command),
+    /// Inspect authorization
+    #[command(subcommand)]
+    Auth(auth::Command),
+    /// Show or change the kubeconfig's contexts
+    #[command(subcommand)]
+    Config(config::Command),
     /// List the resources that the server serves
     ApiResources(api_resources::Arguments),
     /// Print the versions of this program and of the server
@@ -62,22 +71,25 @@ enum Command {
     ClusterInfo,
 }
 
-async fn dispatch(command: Command, session: &Session) -> Result<ExitCode> {
+async fn dispatch(command: Command, connection: &Connection) -> Result<ExitCode> {
+    let session = || Session::new(connection);
     match command {
-        Command::Get(arguments) => get::run(&arguments, session).await,
-        Command::Events(arguments) => events::run(&arguments, session).await,
-        Command::Changes(command) => command.run(session).await,
-        Command::Pods(command) => command.run(session).await,
-        Command::ApiResources(arguments) => api_resources::run(&arguments, session).await,
-        Command::Version(arguments) => version::run(&arguments, Ok(session)).await,
-        Command::ClusterInfo => cluster_info::run(session).await,
+        Command::Get(arguments) => get::run(&arguments, &session()?).await,
+        Command::Events(arguments) => events::run(&arguments, &session()?).await,
+        Command::Changes(command) => command.run(&session()?).await,
+        Command::Pods(command) => command.run(&session()?).await,
+        Command::Auth(auth::Command::CanI(arguments)) => arguments.run(&session()?).await,
+        Command::Config(command) => command.run(connection).map(|()| ExitCode::SUCCESS),
+        Command::ApiResources(arguments) => api_resources::run(&arguments, &session()?).await,
+        Command::Version(arguments) => version::run(&arguments, session()).await,
+        Command::ClusterInfo => cluster_info::run(&session()?).await,
     }
 }
 
-/// Whether `name` is one of this crate's subcommands.
+/// Whether `name` is one of this crate's subcommands, or one of kubectl's that it refuses.
 #[must_use]
 pub fn is_command(name: &str) -> bool {
-    Command::has_subcommand(name)
+    Command::has_subcommand(name) || unsupported::is_command(name)
 }
 
 /// Adds this crate's subcommands to `program`, each with the flags of [`Connection`].
@@ -92,22 +104,20 @@ pub fn add_commands(program: clap::Command) -> clap::Command {
 #[must_use]
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
     let program = add_commands(clap::Command::new("kontiki").subcommand_required(true).args_override_self(true));
+    let name = arguments.get(1).map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     // `diff` reserves the exit code 1 for differences.
-    let failure = ExitCode::from(if arguments.get(1).is_some_and(|name| name == "diff") { 2 } else { 1 });
+    let failure = ExitCode::from(if name == "diff" { 2 } else { 1 });
     let arguments = arguments::rewrite_booleans(&program, arguments);
     let parsed = program.try_get_matches_from(arguments).and_then(|matches| {
         let flags = matches.subcommand().map_or(&matches, |(_, flags)| flags);
         Ok((Command::from_arg_matches(&matches)?, Connection::from_arg_matches(flags)?))
     });
     let result = match parsed {
-        Ok((command, connection)) => block_on(async {
-            match (Session::new(&connection), command) {
-                (Ok(session), command) => Box::pin(dispatch(command, &session)).await,
-                (Err(error), Command::Version(arguments)) => version::run(&arguments, Err(error)).await,
-                (Err(error), _) => Err(error),
-            }
-        }),
+        Ok((command, connection)) => block_on(Box::pin(dispatch(command, &connection))),
         Err(usage) => {
+            if let Some(part) = unsupported::missing_part(&name, &usage) {
+                return exit_code(Err(unsupported::refuse(&part)), failure);
+            }
             drop(usage.print());
             return if usage.use_stderr() { failure } else { ExitCode::SUCCESS };
         }

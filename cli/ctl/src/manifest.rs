@@ -31,7 +31,7 @@ const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 const INPUT_MAX: u64 = 256 << 20;
 
 /// The flags that name manifests.
-#[derive(clap::Args, Debug, Default)]
+#[derive(clap::Args, Clone, Debug, Default)]
 #[command(about = None, long_about = None)]
 pub struct Files {
     /// Manifest in YAML or JSON: a file, a directory, or - for standard input; repeatable
@@ -171,6 +171,11 @@ pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<Vec<Manifest>> {
         objects::flatten(source, value, &mut manifests)?;
     }
     Ok(manifests)
+}
+
+/// Reads a file that a flag names.
+pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>> {
+    fs::File::open(path).and_then(read_bounded).with_context(|| format!("read {}", path.display()))
 }
 
 fn read_bounded(input: impl Read) -> io::Result<Vec<u8>> {

@@ -20,7 +20,7 @@ pub struct Arguments {
 }
 
 /// Prints the client's version even if there is no kubeconfig or the server cannot be reached.
-pub async fn run(arguments: &Arguments, session: Result<&Session>) -> Result<ExitCode> {
+pub async fn run(arguments: &Arguments, session: Result<Session>) -> Result<ExitCode> {
     let (major, minor) = (env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"));
     let mut versions = json!({"clientVersion": {"major": major, "minor": minor, "gitVersion": VERSION}});
     let server = if arguments.client { Ok(None) } else { server_version(session).await.map(Some) };
@@ -40,6 +40,6 @@ pub async fn run(arguments: &Arguments, session: Result<&Session>) -> Result<Exi
     server.map(|_| ExitCode::SUCCESS)
 }
 
-async fn server_version(session: Result<&Session>) -> Result<Value> {
+async fn server_version(session: Result<Session>) -> Result<Value> {
     serde_json::from_str(&session?.discovery().await?.version).context("decode the server's version")
 }

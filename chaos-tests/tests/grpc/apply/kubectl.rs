@@ -107,8 +107,8 @@ pub fn commands_match(host: &Host) -> Result<()> {
 }
 
 /// Runs a command with both `kontiki` and kubectl. Their exit codes and standard output must be equal.
-fn same(host: &Host, line: &str) -> Result<Run> {
-    let (ours, theirs) = (kontiki(host, &format!("{line} -n ours"))?, kubectl(host, &format!("{line} -n theirs"))?);
+pub fn same(host: &Host, line: &str) -> Result<Run> {
+    let (ours, theirs) = (kontiki(host, &format!("-n ours {line}"))?, kubectl(host, &format!("-n theirs {line}"))?);
     // kubectl 1.34 and later prints the namespace of a deleted object.
     let (left, right) = (ours.stdout.replace(" from ours namespace", ""), theirs.stdout.replace(" from theirs namespace", ""));
     ensure!(ours.code == theirs.code && left == right, "{line}:\n{ours:#?}\n{theirs:#?}");

@@ -1,4 +1,4 @@
-//! `kontiki create -f`.
+//! `kontiki create`. Its subcommands are in [`super::generate`].
 
 use std::process::ExitCode;
 
@@ -9,18 +9,13 @@ use kontiki_proto::api;
 use super::{
     apply::configuration,
     flags::Input,
+    generate::{CreateFlags, Generator},
     kinds::Kinds,
     report::Reporter,
     requests::{self, CONCURRENCY},
     stages::{self, InOrder},
 };
-use crate::{
-    dry_run::{DryRun, DryRunFlag},
-    manifest::Manifest,
-    object::Object,
-    printers::OutputFlags,
-    session::Session,
-};
+use crate::{dry_run::DryRun, manifest::Manifest, object::Object, session::Session};
 
 /// The flags of `create`.
 #[derive(clap::Args, Debug)]
@@ -28,21 +23,19 @@ pub struct Arguments {
     #[command(flatten)]
     input: Input,
     #[command(flatten)]
-    dry_run: DryRunFlag,
-    /// Record each manifest in its object, so that a later apply removes the fields that its manifest lacks
-    #[arg(long)]
-    save_config: bool,
-    /// Name of the manager that owns the written fields
-    #[arg(long, value_name = "NAME", default_value = "kubectl-create")]
-    field_manager: String,
-    #[command(flatten)]
-    output: OutputFlags,
+    flags: CreateFlags,
+    #[command(subcommand)]
+    generator: Option<Generator>,
 }
 
 impl Arguments {
     /// Creates the objects, continuing past failures.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
-        let mut reporter = Reporter::new(&self.output, self.dry_run.mode)?;
+        if let Some(generator) = &self.generator {
+            ensure!(self.input.is_empty(), "-f and --selector cannot be combined with a subcommand");
+            return Box::pin(generator.run(session, &self.flags)).await;
+        }
+        let mut reporter = Reporter::new(&self.flags.write.output, self.flags.write.dry_run.mode)?;
         let manifests = self.input.read()?;
         ensure!(!manifests.is_empty(), "no objects passed to create");
         session.discovery().await?;
@@ -53,7 +46,7 @@ impl Arguments {
                 creations.push(self.create(session, &manifests[index], kinds.object(session, &manifests[index]).await));
             }
             let created: Vec<_> = stream::iter(creations).buffered(CONCURRENCY).collect().await;
-            if self.dry_run.mode == DryRun::None {
+            if self.flags.write.dry_run.mode == DryRun::None {
                 created.iter().flatten().for_each(|object| kinds.stored(&object.value));
             }
             for result in results.push(stage.into_iter().zip(created)) {
@@ -68,14 +61,14 @@ impl Arguments {
 
     async fn create(&self, session: &Session, manifest: &Manifest, object: Result<Object>) -> Result<Object> {
         let mut object = object?;
-        if self.save_config {
+        if self.flags.save_config {
             object.value = configuration::annotate(&object.value);
         }
-        if self.dry_run.mode == DryRun::Client {
+        if self.flags.write.dry_run.mode == DryRun::Client {
             return Ok(object);
         }
         let field_validation = self.input.validate.directive().to_owned();
-        let options = api::WriteOptions { field_validation, ..self.dry_run.mode.options(&self.field_manager) };
+        let options = api::WriteOptions { field_validation, ..self.flags.write.options("kubectl-create") };
         let response = requests::create(session, &object, options).await;
         requests::decode(&object, &response.with_context(|| format!("error when creating {}", manifest.source))?)
     }

@@ -2,14 +2,52 @@
 
 use anyhow::{Error, Result, anyhow, ensure};
 use kontiki_api::selector::LabelSelector;
+use kontiki_proto::api;
 
+use super::report::Reporter;
 use crate::{
     completion,
+    dry_run::DryRunFlag,
     manifest::{Files, Manifest},
     object::Object,
+    printers::OutputFlags,
     session::Session,
     targets::{Query, Target, refuse_blank},
 };
+
+/// A key and its value.
+pub type Pair = (String, String);
+
+/// Parses `KEY=VALUE`.
+pub fn pair(text: &str) -> Result<Pair, &'static str> {
+    let (key, value) = text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or("expected KEY=VALUE")?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+/// How a change is sent and reported. The flags are global, so that the subcommands of `create` have them.
+#[derive(clap::Args, Debug)]
+#[command(about = None, long_about = None)]
+pub struct WriteFlags {
+    #[command(flatten)]
+    pub dry_run: DryRunFlag,
+    /// Name of the manager that owns the written fields [default: kubectl-COMMAND]
+    #[arg(long, global = true, value_name = "NAME")]
+    field_manager: Option<String>,
+    #[command(flatten)]
+    pub output: OutputFlags,
+}
+
+impl WriteFlags {
+    /// Validates `--output` and `--namespace`.
+    pub fn reporter(&self, session: &Session) -> Result<Reporter> {
+        ensure!(!session.blank_namespace, "--namespace is blank");
+        Reporter::new(&self.output, self.dry_run.mode)
+    }
+
+    pub fn options(&self, default_manager: &str) -> api::WriteOptions {
+        self.dry_run.mode.options(self.field_manager.as_deref().unwrap_or(default_manager))
+    }
+}
 
 /// What an unknown field in a manifest causes.
 #[derive(clap::ValueEnum, Clone, Copy, Debug)]
@@ -45,12 +83,17 @@ pub struct Input {
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     selector: Option<String>,
     /// What an unknown field causes
-    #[arg(long, value_enum, value_name = "MODE", default_value = "strict")]
+    #[arg(long, global = true, value_enum, value_name = "MODE", default_value = "strict")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "strict")]
     pub validate: Validation,
 }
 
 impl Input {
+    /// Whether neither `-f` nor a selector is given.
+    pub fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.selector.is_none()
+    }
+
     /// Reads the manifests that match the selector.
     pub fn read(&self) -> Result<Vec<Manifest>> {
         ensure!(!self.files.is_empty(), "must specify -f with a file, a directory, or - for standard input");
@@ -97,6 +140,18 @@ pub struct Scope {
 }
 
 impl Selection {
+    pub fn new(arguments: Vec<String>, files: Files) -> Self {
+        Self { arguments, files, selector: None }
+    }
+
+    /// Removes and returns the arguments that follow the objects, such as `KEY=VALUE`.
+    pub fn take_changes(&mut self, is_change: fn(&str) -> bool) -> Result<Vec<String>> {
+        let objects = self.arguments.iter().take_while(|argument| !is_change(argument)).count();
+        let changes = self.arguments.split_off(objects);
+        ensure!(changes.iter().all(|argument| is_change(argument)), "all resources must be specified before the changes");
+        Ok(changes)
+    }
+
     /// Resolves the selection. Returns the targets, and an error for each manifest that cannot be resolved.
     pub async fn targets(&self, session: &Session, scope: &Scope) -> Result<(Vec<Target>, Vec<Error>)> {
         if self.arguments.len() < 2 && !self.arguments.iter().any(|argument| argument.contains('/')) {

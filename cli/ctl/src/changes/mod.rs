@@ -1,11 +1,13 @@
-//! The commands that change objects or wait for them: `apply`, `create`, `diff`, `delete`, `scale`, `rollout` and `wait`.
+//! The commands that change objects or wait for them.
 
 mod apply;
 mod create;
 mod delete;
 mod diff;
 mod flags;
+mod generate;
 mod kinds;
+mod modify;
 mod preview;
 mod readiness;
 mod report;
@@ -28,8 +30,30 @@ pub enum Command {
     /// Create or update the objects in manifests
     #[command(after_help = apply::EXAMPLES)]
     Apply(apply::Arguments),
-    /// Create the objects in manifests; fail for those that exist
+    /// Create objects from manifests or flags; fail for those that exist
     Create(create::Arguments),
+    /// Run an image in a pod
+    Run(generate::run::Arguments),
+    /// Create a Service for a workload or a pod
+    Expose(generate::expose::Arguments),
+    /// Create a HorizontalPodAutoscaler for a workload
+    Autoscale(generate::autoscale::Arguments),
+    /// Set the images or environment variables of a workload
+    #[command(subcommand)]
+    Set(modify::set::Command),
+    /// Set or remove labels
+    #[command(override_usage = "kontiki label [OPTIONS] <OBJECT>... <KEY=VALUE|KEY->...")]
+    Label(modify::metadata::Arguments),
+    /// Set or remove annotations
+    #[command(override_usage = "kontiki annotate [OPTIONS] <OBJECT>... <KEY=VALUE|KEY->...")]
+    Annotate(modify::metadata::Arguments),
+    /// Add or remove taints of nodes
+    #[command(override_usage = "kontiki taint [OPTIONS] nodes <NAME>... <KEY[=VALUE]:EFFECT|KEY[:EFFECT]->...")]
+    Taint(modify::taint::Arguments),
+    /// Change fields of objects with a patch
+    Patch(modify::patch::Arguments),
+    /// Change objects in $KUBE_EDITOR or $EDITOR
+    Edit(modify::edit::Arguments),
     /// Show what apply would change
     #[command(after_help = diff::EXIT_CODES)]
     Diff(diff::Arguments),
@@ -51,6 +75,15 @@ impl Command {
         match self {
             Self::Apply(arguments) => Box::pin(arguments.run(session)).await,
             Self::Create(arguments) => Box::pin(arguments.run(session)).await,
+            Self::Run(arguments) => Box::pin(arguments.run(session)).await,
+            Self::Expose(arguments) => Box::pin(arguments.run(session)).await,
+            Self::Autoscale(arguments) => Box::pin(arguments.run(session)).await,
+            Self::Set(arguments) => Box::pin(arguments.run(session)).await,
+            Self::Label(arguments) => Box::pin(arguments.run(session, &modify::metadata::LABELS)).await,
+            Self::Annotate(arguments) => Box::pin(arguments.run(session, &modify::metadata::ANNOTATIONS)).await,
+            Self::Taint(arguments) => Box::pin(arguments.run(session)).await,
+            Self::Patch(arguments) => Box::pin(arguments.run(session)).await,
+            Self::Edit(arguments) => Box::pin(arguments.run(session)).await,
             Self::Diff(arguments) => Box::pin(arguments.run(session)).await,
             Self::Delete(arguments) => Box::pin(arguments.run(session)).await,
             Self::Scale(arguments) => Box::pin(arguments.run(session)).await,

@@ -43,6 +43,11 @@ pub fn patch(original: &Value, modified: &Value, current: &Value) -> Patch {
     Patch { type_, body: diff_maps(Versions { original, modified, current }, schema, false).into() }
 }
 
+/// The JSON merge patch from `current` to `modified`. It replaces changed lists as a whole.
+pub fn merge_patch(current: &Value, modified: &Value) -> Patch {
+    Patch { type_: PatchType::MergePatch, body: diff_maps(Versions { original: current, modified, current }, None, false).into() }
+}
+
 /// The values at the same path in the three objects; null where absent.
 #[derive(Clone, Copy)]
 struct Versions<'a> {

@@ -11,7 +11,7 @@ use bytes::BytesMut;
 use futures::{TryStreamExt, future};
 use kontiki_proto::api::{ExecRequest, ExecStart, exec_request::Message as Input, exec_response::Message as Output};
 use tokio::{
-    io::AsyncReadExt,
+    io::{AsyncRead, AsyncReadExt},
     signal::unix::{Signal, SignalKind, signal},
     sync::mpsc,
 };
@@ -27,7 +27,7 @@ use crate::{completion, duration, object::text, output, session::Session};
 /// Maximum size of one read from standard input, in bytes.
 const CHUNK: usize = 32 << 10;
 /// Capacity of the outgoing request channel.
-const QUEUE: usize = 4;
+pub const QUEUE: usize = 4;
 
 /// The flags of `exec`.
 #[derive(clap::Args)]
@@ -105,14 +105,17 @@ impl Arguments {
 }
 
 /// Runs the session until the command has exited. The terminal is restored when the future completes or is dropped.
-async fn execute(session: &Session, start: ExecStart) -> Result<i32> {
+/// Without a command, it attaches to the container's main process.
+pub async fn execute(session: &Session, start: ExecStart) -> Result<i32> {
     let (stdin, tty) = (start.stdin, start.tty);
     let resized = tty.then(|| signal(SignalKind::window_change())).transpose().context("handle SIGWINCH")?;
     let (sender, receiver) = mpsc::channel(QUEUE);
     if let Some(size) = terminal::size().filter(|_| tty) {
         sender.send(ExecRequest { message: Some(Input::Resize(size)) }).await?;
     }
-    let mut responses = session.client.exec(start, ReceiverStream::new(receiver)).await?;
+    let (client, input) = (&session.client, ReceiverStream::new(receiver));
+    let mut responses =
+        if start.command.is_empty() { client.attach(start, input).await? } else { client.exec(start, input).await? };
     let _raw_mode = tty.then(RawMode::enter).transpose()?;
     let receive = async {
         let (mut stdout, mut stderr) = (if tty { Sink::interactive() } else { Sink::stdout() }, Sink::stderr());
@@ -128,14 +131,13 @@ async fn execute(session: &Session, start: ExecStart) -> Result<i32> {
     };
     tokio::select! {
         code = receive => code,
-        Err(error) = send_stdin(&sender), if stdin => Err(error),
+        Err(error) = send_stdin(tokio::io::stdin(), &sender), if stdin => Err(error),
         () = send_sizes(&sender, resized) => bail!("the terminal's size cannot be watched"),
     }
 }
 
 /// Sends standard input until its end, or until the server stops reading.
-async fn send_stdin(sender: &mpsc::Sender<ExecRequest>) -> Result<()> {
-    let mut stdin = tokio::io::stdin();
+pub async fn send_stdin(mut stdin: impl AsyncRead + Unpin, sender: &mpsc::Sender<ExecRequest>) -> Result<()> {
     loop {
         let mut chunk = BytesMut::with_capacity(CHUNK);
         let is_end = stdin.read_buf(&mut chunk).await.context("read standard input")? == 0;

@@ -2,12 +2,13 @@
 //!
 //! `logs` is not a variant of [`Command`]: the binary first checks whether its argument names a node of a local cluster.
 
-mod exec;
+mod cp;
+pub(crate) mod exec;
 pub mod logs;
 mod port_forward;
 mod ports;
 mod select;
-mod sink;
+pub(crate) mod sink;
 mod terminal;
 
 use std::process::ExitCode;
@@ -23,6 +24,8 @@ pub enum Command {
     Describe(describe::Arguments),
     /// Run a command in a container
     Exec(exec::Arguments),
+    /// Copy files and directories to or from a container that has tar
+    Cp(cp::Arguments),
     /// Forward local ports to a pod
     PortForward(port_forward::Arguments),
     /// Show the CPU and memory usage of nodes or pods
@@ -42,6 +45,7 @@ impl Command {
         match self {
             Self::Describe(arguments) => arguments.run(session).await,
             Self::Exec(arguments) => arguments.run(session).await,
+            Self::Cp(arguments) => Box::pin(arguments.run(session)).await.map(|()| ExitCode::SUCCESS),
             Self::PortForward(arguments) => arguments.run(session).await,
             Self::Top(command) => command.run(session).await.map(|()| ExitCode::SUCCESS),
             Self::Cordon(nodes) => nodes.cordon(session, true).await,

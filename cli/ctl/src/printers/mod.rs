@@ -18,7 +18,7 @@ use self::columns::CustomColumns;
 use crate::{
     jsonpath::Template,
     object::{items, text},
-    output,
+    output, unsupported,
 };
 
 const FORMATS: &str = "custom-columns,custom-columns-file,json,jsonpath,jsonpath-as-json,jsonpath-file,name,yaml";
@@ -28,13 +28,13 @@ const FORMATS: &str = "custom-columns,custom-columns-file,json,jsonpath,jsonpath
 #[command(about = None, long_about = None)]
 pub struct OutputFlags {
     /// Output format: yaml, json, name, jsonpath=TEMPLATE or custom-columns=HEADER:PATH,...
-    #[arg(short, long, value_name = "FORMAT", add = ArgValueCandidates::new(formats))]
+    #[arg(short, long, global = true, value_name = "FORMAT", add = ArgValueCandidates::new(formats))]
     pub output: Option<String>,
     /// Keep metadata.managedFields in YAML and JSON
-    #[arg(long)]
+    #[arg(long, global = true)]
     pub show_managed_fields: bool,
     /// Print nothing for a field that a JSONPath template does not find, instead of failing
-    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(long, global = true, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "true", default_missing_value = "true")]
     pub allow_missing_template_keys: bool,
 }
@@ -62,6 +62,9 @@ impl OutputFlags {
             ("jsonpath-file", _) => jsonpath(&file()?, false)?,
             ("custom-columns", _) => Format::Columns(Mutex::new(CustomColumns::from_spec(argument)?)),
             ("custom-columns-file", _) => Format::Columns(Mutex::new(CustomColumns::from_file(&file()?)?)),
+            ("go-template" | "go-template-file" | "template" | "templatefile" | "kyaml", _) => {
+                return Err(unsupported::refuse(&format!("-o {name}")));
+            }
             _ => bail!("unable to match a printer suitable for the output format {output:?}, allowed formats are: {FORMATS}"),
         };
         let hides_managed_fields = !self.show_managed_fields && matches!(format, Format::Yaml { .. } | Format::Json);

@@ -4,9 +4,9 @@
 
 mod atomic;
 pub mod configuration;
-mod diagnosis;
+pub mod diagnosis;
 mod display;
-mod interrupt;
+pub mod interrupt;
 mod migration;
 mod progress;
 pub mod writer;
