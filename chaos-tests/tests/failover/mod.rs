@@ -2,6 +2,7 @@
 //! Kubernetes' standard node timeouts.
 
 mod alone;
+mod ingress;
 mod pods;
 mod traffic;
 
@@ -37,7 +38,12 @@ const SERVE: &str = "mkdir /www; echo $NODE >/www/index.html; httpd -h /www; tra
 const SHORT: Duration = Duration::from_secs(1);
 
 pub fn cases() -> Vec<Case> {
-    suites::from_modules(&[("alone", alone::TESTS), ("pods", pods::TESTS), ("traffic", traffic::TESTS)])
+    suites::from_modules(&[
+        ("alone", alone::TESTS),
+        ("ingress", ingress::TESTS),
+        ("pods", pods::TESTS),
+        ("traffic", traffic::TESTS),
+    ])
 }
 
 /// The machines `m0`, `m1` and so on, at 192.0.2.10 and up. Servers come first, then agents.

@@ -87,6 +87,14 @@ fn print(report: &Report) -> Result<()> {
     }
     fact("nodes", report.nodes.map(|nodes| format!("{} of {} Ready", nodes.ready, nodes.total)))?;
     fact("pods", report.pods.as_ref().map(|pods| format!("{} running, {} failing", pods.running, pods.failing)))?;
+    for (port, on_host) in &report.ingress_ports {
+        let address = match port {
+            80 => format!("http://NAME.localhost:{on_host}"),
+            443 => format!("https://NAME.localhost:{on_host}"),
+            _ => format!("NAME.localhost:{on_host} for port {port}"),
+        };
+        fact("ingress", Some(address))?;
+    }
     if let Some(first) = report.first_expiry.as_ref().filter(|_| !is_local) {
         line(format!("certificates: the first expires at {:.0}, on {}", first.time, first.node))?;
     }

@@ -38,6 +38,7 @@ use crate::{
 mod backends;
 mod datagrams;
 mod handover;
+pub(super) mod ingress;
 pub(super) mod load_balancer;
 pub mod probe;
 pub mod services;
@@ -65,6 +66,8 @@ const BACKLOG: u32 = 4096;
 enum Target {
     Api,
     NodePort(u16),
+    /// A port of the ingress proxies.
+    Ingress(u16),
     /// A port of one node.
     Node(SocketAddr),
 }
@@ -132,6 +135,8 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
     let (doors_sender, doors) = mpsc::channel(PENDING_MAX);
     let mapped = listeners.udp.into_iter().map(|(socket, node)| UdpListener::to_node(socket, node, cancel.clone())).collect();
     let (entrances_sender, entrances) = watch::channel(ForwardedPorts::default());
+    let (served_sender, served) = watch::channel(ingress::Served::new());
+    let ingress = tokio::spawn(ingress::listen(paths.clone(), served.clone(), entrances.clone(), sender.clone()));
     let (path, spec, paths, stop) = (paths.link(), specs.borrow().clone(), paths.clone(), cancel.clone());
     let (known, (places_sender, places)) = (entrances.clone(), watch::channel(Arc::new(Backends::of(&paths, &spec))));
     let link = tokio::task::spawn_blocking(move || {
@@ -140,13 +145,14 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
             let client = Client::new(transport.clone(), services::USER_AGENT);
             let members = backends::follow(&paths, specs, places_sender, &transport);
             let members = async { stop.run_until_cancelled(members).await.unwrap_or(Ok(())) };
+            let nodes = ingress::watch_nodes(client.clone(), served_sender, stop.clone());
             let follow = services::watch_services(client, Range { api_port: spec.port }, entrances_sender, stop.clone());
             let follow = async {
-                follow.await;
+                tokio::join!(follow, nodes);
                 anyhow::Ok(())
             };
             let datagrams = datagrams::serve(mapped, doors, places.clone(), known.clone(), stop.clone());
-            let connections = connect_all(&paths, &places, receiver, known, stop.clone());
+            let connections = connect_all(&paths, &places, receiver, known, served, stop.clone());
             tokio::try_join!(connections, datagrams, follow, members).map(|_| ())
         });
         if let Err(error) = result {
@@ -157,6 +163,7 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
     let mut tasks: Vec<_> = listeners.tcp.into_iter().map(begin).collect();
     tasks.extend([
         link,
+        ingress,
         tokio::spawn(listen_for_services(
             entrances,
             LinkChannels { connections: sender, udp_listeners: doors_sender },
@@ -261,6 +268,7 @@ async fn connect_all(
     places: &CurrentBackends,
     mut receiver: mpsc::Receiver<Accepted>,
     entrances: watch::Receiver<ForwardedPorts>,
+    served: watch::Receiver<ingress::Served>,
     cancel: CancellationToken,
 ) -> Result<()> {
     let (ready_sender, ready) = watch::channel(Ready::default());
@@ -271,10 +279,15 @@ async fn connect_all(
             turn = turn.wrapping_add(1);
             let is_spread = match accepted.target {
                 Target::NodePort(port) => entrances.borrow().spread.contains(&port),
+                Target::Ingress(_) => false,
                 Target::Api | Target::Node(_) => true,
             };
             let turn = if is_spread { turn } else { 0 };
-            tokio::spawn(forward(accepted, ready.clone(), Arc::clone(&places.borrow()), turn));
+            let backends = match accepted.target {
+                Target::Ingress(port) => ingress::backends(&served.borrow(), port),
+                _ => Arc::clone(&places.borrow()),
+            };
+            tokio::spawn(forward(accepted, ready.clone(), backends, turn));
         }
     };
     tokio::join!(probes, connections);
@@ -308,7 +321,7 @@ async fn forward(accepted: Accepted, ready: watch::Receiver<Ready>, places: Arc<
     let candidates = match target {
         Target::Api => return forward_to_server(stream, ready, &places, turn).await,
         Target::Node(address) => vec![address],
-        Target::NodePort(port) => places.at(port, turn),
+        Target::NodePort(port) | Target::Ingress(port) => places.at(port, turn),
     };
     if let Some(far) = connect_first(candidates).await {
         proxy(stream, far).await;

@@ -66,7 +66,7 @@ impl Paths {
 
     /// The entries of the cluster's directory in deletion order: derived files before their sources.
     #[must_use]
-    pub fn parts(&self) -> [PathBuf; 9] {
+    pub fn parts(&self) -> [PathBuf; 10] {
         [
             self.nodes(),
             self.kept(),
@@ -74,10 +74,17 @@ impl Paths {
             self.layers(),
             self.pki(),
             self.created_mount_points(),
+            self.ingress_ports(),
             self.supervisor_log(),
             self.supervisor_lock(),
             self.spec(),
         ]
+    }
+
+    /// The host ports on which the supervisor serves the ingress.
+    #[must_use]
+    pub fn ingress_ports(&self) -> PathBuf {
+        self.root.join("ingress-ports.json")
     }
 
     /// The volumes of removed nodes, and the servers' data from before a restore.

@@ -1,14 +1,23 @@
 //! Observes a local cluster from its link namespace, with the supervisor's certificate. Every function blocks.
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 use jiff::Timestamp;
 use kontiki_cluster::status::{self, Observed, Process, Report, Target, observe};
 
-use crate::{chaos::timeline, forwarder::services, link, paths::Paths, processes};
+use crate::{
+    chaos::timeline,
+    forwarder::{ingress, services},
+    link,
+    paths::Paths,
+    processes,
+};
 
 /// Observes and diagnoses the cluster.
 pub fn report(name: &str) -> Result<Report> {
     let (host, paths) = (processes::observe(name)?, Paths::new(name)?);
+    let ingress_ports = if host.supervised { ingress::host_ports(&paths) } else { BTreeMap::new() };
     let mut running: Vec<_> = host.servers().filter(|server| server.process == Process::Running).collect();
     running.sort_by_key(|server| !server.api_ready);
     let servers: Vec<String> = running.iter().filter_map(|server| Some(format!("https://{}", server.api?))).collect();
@@ -20,7 +29,7 @@ pub fn report(name: &str) -> Result<Report> {
         })?,
     };
     observed.host = Some(host);
-    Ok(status::diagnose(&observed, Timestamp::now()))
+    Ok(Report { ingress_ports, ..status::diagnose(&observed, Timestamp::now()) })
 }
 
 pub fn is_healthy(name: &str) -> Result<bool> {

@@ -34,6 +34,8 @@ pub struct Report {
     pub backups_scheduled: bool,
     /// The process state of each node of a local cluster, by node name. Empty for other clusters.
     pub processes: BTreeMap<String, Process>,
+    /// For each ingress port of a local cluster, the port of the host's 127.0.0.1 that leads to it.
+    pub ingress_ports: BTreeMap<u16, u16>,
 }
 
 /// The overall result.

@@ -9,7 +9,7 @@ mod servers;
 mod tests;
 mod workloads;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 
@@ -122,6 +122,7 @@ fn summarize(observed: &Observed, health: Verdict, problems: Vec<Problem>, now: 
         first_expiry: observed.records().into_iter().flatten().filter_map(expiry).min(),
         last_backup: taken.max(),
         backups_scheduled: backups().any(|status| status.is_scheduled),
+        ingress_ports: BTreeMap::new(),
         processes: host.iter().flat_map(|host| &host.nodes).map(|one| (one.name.clone(), one.process)).collect(),
     }
 }

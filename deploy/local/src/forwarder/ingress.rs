@@ -1,0 +1,113 @@
+//! Serves the nodes' ingress ports on the host's 127.0.0.1, to which `NAME.localhost` resolves.
+
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
+
+use anyhow::Result;
+use kontiki_api::resources::NODES;
+use kontiki_client::{
+    Client,
+    reflector::{Reflector, ReflectorOptions},
+};
+use kontiki_host::files::write_atomically;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{Accepted, Target, accept, backends::Backends, listen_at, services::ForwardedPorts};
+use crate::paths::Paths;
+
+/// A port that is in use is replaced with one from this offset on: 18080 for 80. Development servers often use 8080.
+const FALLBACK_OFFSET: u16 = 18_000;
+const FALLBACKS: u16 = 20;
+
+/// The nodes that serve each port.
+pub type Served = BTreeMap<u16, Vec<Ipv4Addr>>;
+
+/// The ingress ports of a Node, each with its address.
+#[derive(Deserialize)]
+#[serde(from = "Value")]
+struct Node(Vec<(u16, Ipv4Addr)>);
+
+impl From<Value> for Node {
+    fn from(node: Value) -> Self {
+        let addresses = node["status"]["addresses"].as_array().into_iter().flatten().filter(|one| one["type"] == "InternalIP");
+        let address = addresses.filter_map(|one| one["address"].as_str()).find_map(|text| text.parse::<Ipv4Addr>().ok());
+        let ports = node["metadata"]["annotations"][kontiki_routes::PORTS_ANNOTATION].as_str().unwrap_or_default();
+        Self(ports.split(',').filter_map(|port| port.parse::<u16>().ok().zip(address)).collect())
+    }
+}
+
+/// Keeps `served` current until `cancel`.
+pub(super) async fn watch_nodes(client: Client, served: watch::Sender<Served>, cancel: CancellationToken) {
+    let changed = Arc::new(Notify::new());
+    let notify = Arc::clone(&changed);
+    let nodes: Reflector<Node> =
+        Reflector::start(client, NODES, ReflectorOptions::default(), move |_| notify.notify_one(), cancel.clone());
+    while cancel.run_until_cancelled(changed.notified()).await.is_some() {
+        let mut now = Served::new();
+        for (port, address) in nodes.list().iter().flat_map(|node| &node.0) {
+            now.entry(*port).or_default().push(*address);
+        }
+        served.send_if_modified(|before| std::mem::replace(before, now) != *before);
+    }
+}
+
+pub(super) fn backends(served: &Served, port: u16) -> Arc<Backends> {
+    Arc::new(Backends { nodes: served.get(&port).cloned().unwrap_or_default(), ..Backends::default() })
+}
+
+/// Keeps a host port for each served port until one of the channels closes. A Service that needs a host port gets it.
+pub(super) async fn listen(
+    paths: Paths,
+    mut served: watch::Receiver<Served>,
+    mut services: watch::Receiver<ForwardedPorts>,
+    connections: mpsc::Sender<Accepted>,
+) {
+    let mut open = BTreeMap::<u16, (SocketAddr, DropGuard)>::new();
+    loop {
+        let (wanted, taken) = (served.borrow_and_update().clone(), services.borrow_and_update().all.clone());
+        let is_free = |address: &SocketAddr| taken.iter().all(|port| port.address != *address);
+        open.retain(|port, (address, _)| wanted.contains_key(port) && is_free(address));
+        for port in wanted.into_keys().filter(|port| !open.contains_key(port)).collect::<Vec<_>>() {
+            let listener = candidates(port).filter(is_free).find_map(|address| listen_at(address).ok());
+            if let Some(listener) = listener
+                && let Ok(address) = listener.local_addr()
+            {
+                let stop = CancellationToken::new();
+                tokio::spawn(accept(listener, Target::Ingress(port), connections.clone(), stop.clone()));
+                open.insert(port, (address, stop.drop_guard()));
+            }
+        }
+        if let Err(error) = save(&paths, &open.iter().map(|(port, (address, _))| (*port, address.port())).collect()) {
+            tracing::warn!("`kontiki status` cannot show the ingress ports: {error:#}");
+        }
+        tokio::select! {
+            changed = served.changed() => if changed.is_err() { return },
+            changed = services.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// The host addresses to try for a port. The kernel selects the port of the last one.
+fn candidates(port: u16) -> impl Iterator<Item = SocketAddr> {
+    let fallbacks = (0..FALLBACKS).filter_map(move |step| port.checked_add(FALLBACK_OFFSET + step));
+    [port].into_iter().chain(fallbacks).chain([0]).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
+}
+
+fn save(paths: &Paths, ports: &BTreeMap<u16, u16>) -> Result<()> {
+    if *ports == host_ports(paths) {
+        Ok(())
+    } else {
+        write_atomically(&paths.ingress_ports(), &serde_json::to_vec(ports)?, 0o644)
+    }
+}
+
+/// The host port of each ingress port, as the supervisor last saved them.
+pub fn host_ports(paths: &Paths) -> BTreeMap<u16, u16> {
+    std::fs::read(paths.ingress_ports()).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+}
