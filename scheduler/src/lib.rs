@@ -9,6 +9,7 @@ pub mod cluster;
 pub mod cycle;
 pub mod devices;
 mod driver;
+mod gang;
 pub mod hints;
 pub mod metrics;
 pub mod model;

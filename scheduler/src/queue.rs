@@ -149,6 +149,18 @@ impl Queue {
         self.unschedulable.remove(uid);
     }
 
+    #[must_use]
+    pub fn contains(&self, uid: &str) -> bool {
+        self.entries.contains_key(uid)
+    }
+
+    /// Whether a pod with a priority above `priority` is active or in backoff.
+    #[must_use]
+    pub fn has_ready_above(&self, priority: i64) -> bool {
+        let uids = self.backing_off.iter().map(|Reverse((_, _, uid))| uid).chain(self.active.peek().map(|(_, uid)| uid));
+        uids.filter_map(|uid| self.entries.get(uid)).any(|entry| entry.pod.spec.priority > priority)
+    }
+
     /// Whether a pod is being scheduled or bound.
     #[must_use]
     pub fn is_in_flight(&self, uid: &str) -> bool {

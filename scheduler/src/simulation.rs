@@ -39,6 +39,7 @@ impl Watcher {
     pub fn update(&mut self) -> (&mut Cluster, Vec<Arc<Pod>>) {
         // Pass no scheduler names, so that no pod is queued.
         self.observed.apply(&mut self.cluster, &mut Queue::default(), &[], Instant::now());
+        self.cluster.groups.changed.clear();
         self.cluster.reorder();
         (&mut self.cluster, self.observed.pods().cloned().collect())
     }

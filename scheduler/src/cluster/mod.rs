@@ -3,6 +3,8 @@
 //! A node's generation increases with every change to the node or its pods, so a result computed for a node stays valid while
 //! its generation is unchanged. Invariant: a pod is on at most one node.
 
+mod assumed;
+mod groups;
 mod index;
 mod storage;
 
@@ -13,7 +15,11 @@ use std::{
 
 use ahash::AHashMap;
 
-pub use self::storage::AssumedVolume;
+pub use self::{
+    assumed::Assumed,
+    groups::{GroupKey, Groups, Members, group_of},
+    storage::AssumedVolume,
+};
 use self::{index::PodIndex, storage::Selected};
 use crate::{
     devices::Inventory,
@@ -129,6 +135,7 @@ pub struct Cluster {
     pub devices: Inventory,
     /// PodDisruptionBudgets, by namespace and name.
     pub budgets: BTreeMap<(String, String), Arc<DisruptionBudget>>,
+    pub groups: Groups,
     workloads: Workloads,
     workloads_generation: u64,
     surroundings: Generations,

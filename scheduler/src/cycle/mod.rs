@@ -125,13 +125,33 @@ impl Scheduler {
             ended(ExtensionPoint::Score, StepStatus::Success);
             best
         });
-        let volumes = if pod.spec.claims.is_empty() {
-            volume_binding::Plan::default()
-        } else {
-            volume_binding::plan(pod, chosen.0, cluster).unwrap_or_default()
+        let (name, volumes, devices) = selection(pod, &shape.subject, chosen.0, cluster);
+        Decision::Node { name, volumes, devices }
+    }
+
+    /// Selects a node for one pod of a gang, without preemption.
+    pub(crate) fn select(&mut self, pod: &Arc<Pod>, cluster: &Cluster, choice: Choice<'_>) -> Result<Selection, Misfit> {
+        let everywhere = |refusal: Rejection| Misfit { message: format!("{}.", refusal.reasons.join(", ")), release: None };
+        pre_filter(pod, cluster).map(everywhere).map_or(Ok(()), Err)?;
+        let shape = self.shapes.of(pod, cluster);
+        dynamic_resources::before_filters(&shape.subject).map(everywhere).map_or(Ok(()), Err)?;
+        let found = match choice {
+            Choice::Only(node) => search(pod, cluster.slot_of(node).into_iter(), cluster, shape),
+            Choice::Best | Choice::First => search(pod, candidates(pod, cluster, 0), cluster, shape),
         };
-        let devices = dynamic_resources::prepare(&shape.subject, chosen.0);
-        Decision::Node { name: chosen.0.name().to_owned(), volumes, devices }
+        let Found { shape, fitting, refusals, left_out, global, .. } = found.map_err(everywhere)?;
+        let known: Vec<(&NodeInfo, &Local)> = fitting.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))).collect();
+        let chosen = match choice {
+            Choice::Best if known.len() > 1 => known.get(best(&totals(&shape.subject, &global, &known), 0)),
+            _ => known.iter().min_by_key(|(info, _)| info.name()),
+        };
+        chosen.map(|(info, _)| selection(pod, &shape.subject, info, cluster)).ok_or_else(|| {
+            let refused = || refusals.iter().map(|(slot, refusal)| (cluster.at(*slot), refusal));
+            Misfit {
+                message: message::after_filters(cluster.len(), refused().map(|(_, refusal)| refusal), left_out, "", None),
+                release: dynamic_resources::claim_to_deallocate(&shape.subject, refused()).map(|claim| (Arc::clone(pod), claim)),
+            }
+        })
     }
 
     /// Runs only the filters, without scoring or preemption. Returns an error for a rejection that applies to all nodes. The
@@ -154,6 +174,36 @@ pub struct Filtered<'a> {
     pub feasible: Vec<&'a NodeInfo>,
     /// The nodes that were checked and failed a filter, each with its first rejection.
     pub rejected: Vec<(&'a NodeInfo, Rejection)>,
+}
+
+/// How [`Scheduler::select`] chooses among the feasible nodes.
+#[derive(Clone, Copy)]
+pub(crate) enum Choice<'a> {
+    /// The highest score.
+    Best,
+    /// The first by name, as the cluster autoscaler packs pods.
+    First,
+    Only(&'a str),
+}
+
+/// Why [`Scheduler::select`] found no node.
+#[derive(Default)]
+pub(crate) struct Misfit {
+    pub message: String,
+    /// The pod and its ResourceClaim; see [`Refused::release`].
+    pub release: Option<(Arc<Pod>, String)>,
+}
+
+/// A node's name, and the pod's volumes and devices on that node.
+type Selection = (String, volume_binding::Plan, devices::Plan);
+
+fn selection(pod: &Pod, subject: &PodContext, info: &NodeInfo, cluster: &Cluster) -> Selection {
+    let volumes = if pod.spec.claims.is_empty() {
+        volume_binding::Plan::default()
+    } else {
+        volume_binding::plan(pod, info, cluster).unwrap_or_default()
+    };
+    (info.name().to_owned(), volumes, dynamic_resources::prepare(subject, info))
 }
 
 fn pre_filter(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {

@@ -52,14 +52,22 @@ impl Attempt {
         !self.volumes.is_empty() || self.devices.waits()
     }
 
-    /// Runs PreBind and Bind. If the pod does not wait for drivers, the caller already holds a permit of `turns`. Otherwise
+    /// Runs PreBind and Bind. If the pod does not wait for drivers, the caller holds [`Self::outer_permit`]. Otherwise
     /// permits are acquired per step and not held while waiting.
     pub async fn run(&self) -> Result<(), BindError> {
-        let mut result = self.bind().await;
+        let result = match self.pre_bind().await {
+            Ok(()) => self.bind().await,
+            failed => failed,
+        };
+        self.conclude(result).await
+    }
+
+    /// Releases the devices of a failed binding, and reports the failure.
+    pub async fn conclude(&self, mut result: Result<(), BindError>) -> Result<(), BindError> {
         if result.is_err() && self.devices.make.is_some() {
             withdraw(&self.client, &self.pod).await;
         }
-        if matches!(result, Err(BindError::Cancelled)) {
+        if matches!(result, Err(BindError::Cancelled | BindError::Gang(_))) {
             // Release the devices allocated for this node, because they would make the pod unschedulable on all other nodes.
             claims::give_back(&self.client, &self.pod).await;
             let node = self.client.get::<Node>(NODES, "", &self.node).await;
@@ -95,7 +103,7 @@ impl Attempt {
         tracing::warn!(pod = meta.name, namespace = meta.namespace, %error, "cannot bind the pod; retrying");
         metrics::count_attempt(pod.scheduler(), Outcome::Error, Duration::ZERO);
         let message = match error {
-            BindError::Api(_) => format!("binding rejected: {error}"),
+            BindError::Api(_) | BindError::Gang(_) => format!("binding rejected: {error}"),
             BindError::Devices(_) | BindError::Preparation(_) => format!("running PreBind plugin \"DynamicResources\": {error}"),
             BindError::Cancelled | BindError::NodeGone(_) if self.volumes.is_empty() => {
                 format!("running PreBind plugin \"DynamicResources\": {error}")
@@ -110,10 +118,19 @@ impl Attempt {
         if self.waits() { Arc::clone(&self.permits).acquire_owned().await.ok() } else { None }
     }
 
-    async fn bind(&self) -> Result<(), BindError> {
+    /// The permit that the caller holds. A binding that waits for drivers takes none, so that it cannot block other bindings.
+    pub async fn outer_permit(&self) -> Option<OwnedSemaphorePermit> {
+        if self.waits() { None } else { Arc::clone(&self.permits).acquire_owned().await.ok() }
+    }
+
+    pub async fn pre_bind(&self) -> Result<(), BindError> {
         if self.waits() || !self.devices.is_empty() {
             self.timed(ExtensionPoint::PreBind, self.prepare()).await?;
         }
+        Ok(())
+    }
+
+    pub async fn bind(&self) -> Result<(), BindError> {
         let _turn = self.permit().await;
         if !self.cancellation.commit() {
             return Err(BindError::Cancelled);

@@ -46,6 +46,9 @@ pub enum BindError {
     /// The binding was cancelled while waiting, for example by preemption.
     #[error("context canceled")]
     Cancelled,
+    /// The pod's gang cannot be bound.
+    #[error("{0}")]
+    Gang(String),
     /// The node was deleted during the binding.
     #[error("failed to get node {0:?}: node {0:?} not found")]
     NodeGone(String),

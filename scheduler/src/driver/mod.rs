@@ -4,6 +4,7 @@ mod attempt;
 mod bind;
 mod cancellation;
 mod claims;
+mod gang;
 mod inbox;
 pub(crate) mod observe;
 mod preemption;
@@ -36,13 +37,14 @@ use self::{
 };
 use crate::{
     Options,
-    cluster::{AssumedVolume, Cluster},
+    cluster::{Assumed, AssumedVolume, Cluster},
     cycle::{Decision, Refused, Scheduler},
     devices::{self, result::Plan as Devices},
+    gang::Gangs,
     hints::Event,
     metrics::{self, ExtensionPoint, Outcome, StepStatus},
     model::{Meta, Pod, storage::Claim},
-    plugins::{default_preemption::Preemption, dynamic_resources, volume_binding::Plan},
+    plugins::{default_preemption::Preemption, dynamic_resources, node_resources_fit, volume_binding::Plan},
     queue::{Next, Queue},
 };
 
@@ -72,6 +74,19 @@ struct BindResult {
     given: Vec<Meta>,
 }
 
+impl BindResult {
+    /// Completes the result of a finished binding cycle, and records a success. `first` is when the pod started to wait.
+    fn of(self, attempt: Attempt, is_bound: bool, first: Instant, attempts: u32) -> Self {
+        let Attempt { recorder, pod, node, given, .. } = attempt;
+        if is_bound {
+            let note = format!("Successfully assigned {}/{} to {node}", pod.metadata.namespace, pod.metadata.name);
+            recorder.record(report::pod_event(&pod, EventType::Normal, ("Scheduled", "Binding"), &note));
+            metrics::observe_bound(first.elapsed(), attempts);
+        }
+        Self { failed: !is_bound, given: given.into_inner(), ..self }
+    }
+}
+
 struct Driver {
     client: Client,
     recorder: SeriesRecorder,
@@ -89,6 +104,10 @@ struct Driver {
     cancellations: HashMap<String, Arc<BindCancellation>>,
     /// Preemptions in progress, by preemptor UID.
     preemptions: HashMap<String, PendingPreemption>,
+    gangs: Gangs,
+    gang_tasks: JoinSet<gang::GangTask>,
+    /// Time spent on planning gangs since the last pause.
+    gang_time: Duration,
 }
 
 /// Runs the scheduling loop until `cancel` fires.
@@ -99,6 +118,7 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
     let mut pace = Pace(Instant::now());
     let work = async {
         observed.synced().await;
+        let mut is_new_leader = true;
         loop {
             let now = Instant::now();
             if observed.apply(&mut driver.cluster, &mut driver.queue, &driver.schedulers, now) {
@@ -110,23 +130,30 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
             while let Some(result) = driver.report_tasks.try_join_next() {
                 driver.on_report_done(result, now);
             }
+            while let Some(result) = driver.gang_tasks.try_join_next() {
+                driver.on_gang_done(result, now);
+            }
             driver.queue.flush_unschedulable(now);
             driver.cluster.reorder();
+            driver.plan_gangs(std::mem::take(&mut is_new_leader));
             if driver.batch(&cancel).await {
                 tokio::task::yield_now().await;
                 continue;
             }
             let rest = pace.rest(Instant::now());
             if rest.is_none() {
-                metrics::set_pending(driver.queue.counts());
+                let in_gangs = |queue: &str| if queue == "unschedulable" { driver.gangs.unschedulable() as i64 } else { 0 };
+                metrics::set_pending(driver.queue.counts().map(|(queue, count)| (queue, count + in_gangs(queue))));
                 metrics::set_refusing(driver.queue.refusing());
             }
-            let wait = driver.queue.due().map_or(IDLE, |due| due.saturating_duration_since(Instant::now()).min(IDLE));
+            let due = driver.queue.due().into_iter().chain(driver.gangs.due()).min();
+            let wait = due.map_or(IDLE, |due| due.saturating_duration_since(Instant::now()).min(IDLE));
             let wait = rest.map_or(wait, |rest| rest.min(wait));
             tokio::select! {
                 () = changed.notified() => {}
                 Some(ended) = endings.recv() => driver.end(&ended, Instant::now()),
                 Some(result) = driver.report_tasks.join_next() => driver.on_report_done(result, Instant::now()),
+                Some(result) = driver.gang_tasks.join_next() => driver.on_gang_done(result, Instant::now()),
                 () = tokio::time::sleep(wait.max(Duration::from_millis(1))) => {}
             }
         }
@@ -171,6 +198,9 @@ impl Driver {
             ended,
             cancellations: HashMap::new(),
             preemptions: HashMap::new(),
+            gangs: Gangs::default(),
+            gang_tasks: JoinSet::new(),
+            gang_time: Duration::ZERO,
         };
         (driver, endings)
     }
@@ -193,7 +223,7 @@ impl Driver {
                 self.queue.set_aside(&next.pod.metadata.uid, dynamic_resources::NAME, Instant::now());
                 continue;
             }
-            if !next.pod.extended.is_empty() && self.cluster.devices.has_extended(&next.pod.metadata.uid) {
+            if self.has_stale_claim(&next.pod) {
                 self.withdraw(&next.pod).await;
                 continue;
             }
@@ -203,6 +233,10 @@ impl Driver {
             }
         }
         true
+    }
+
+    fn has_stale_claim(&self, pod: &Pod) -> bool {
+        !pod.extended.is_empty() && self.cluster.devices.has_extended(&pod.metadata.uid)
     }
 
     /// Deletes the extended resource claim of an earlier attempt, because the next attempt may need its devices.
@@ -233,46 +267,16 @@ impl Driver {
 
     /// Assumes the pod in the cache, so that the next cycle accounts for it, and binds it in the background.
     async fn bind(&mut self, next: Next, node: String, plan: Plan, devices: Devices, cancel: &CancellationToken) {
-        let (pod, began) = (next.pod, Instant::now());
-        self.cluster.place(Arc::clone(&pod), &node);
-        self.expect(&pod, Some(&node));
-        self.cluster.nominate(&pod, None);
-        let promises: Vec<AssumedVolume> = plan.bind.iter().map(|(claim, volume)| self.cluster.promise(volume, claim)).collect();
-        plan.provision.iter().for_each(|claim| self.cluster.select(claim, &node, &pod));
-        let selected = plan.provision.clone();
-        let mut claims = Vec::new();
-        for (claim, devices, _) in &devices.allocate {
-            self.cluster.devices.promise(&claim.metadata.uid, devices.clone());
-            claims.push(claim.metadata.uid.clone());
-        }
-        if let Some(made) = &devices.make {
-            self.cluster.devices.promise(&pod.metadata.uid, made.devices.clone());
-            claims.push(pod.metadata.uid.clone());
-        }
-        if !claims.is_empty() {
-            self.cluster.touch();
-        }
-        metrics::observe_step(ExtensionPoint::Reserve, pod.scheduler(), StepStatus::Success, began.elapsed());
-        let (client, recorder, turns) = (self.client.clone(), self.recorder.clone(), Arc::clone(&self.binds));
-        let recall = Arc::<BindCancellation>::default();
-        let attempt = Attempt {
-            client,
-            recorder,
-            pod,
-            node,
-            volumes: plan,
-            devices,
-            permits: turns,
-            claims: Arc::clone(&self.claims),
-            given: claims::Given::default(),
-            cancellation: Arc::clone(&recall),
-        };
+        let began = Instant::now();
+        self.expect(&next.pod, Some(&node));
+        self.cluster.nominate(&next.pod, None);
+        let assumed = self.cluster.assume(next.pod, node, plan, devices);
+        metrics::observe_step(ExtensionPoint::Reserve, assumed.pod.scheduler(), StepStatus::Success, began.elapsed());
+        let (attempt, unfinished) = self.attempt(assumed);
         if attempt.waits() {
-            self.cancellations.insert(attempt.pod.metadata.uid.clone(), recall);
+            self.cancellations.insert(attempt.pod.metadata.uid.clone(), Arc::clone(&attempt.cancellation));
         }
-        // Bindings that wait for storage or DRA drivers take no permit here, so they cannot block other bindings. Their number is
-        // bounded only by the number of pods.
-        let permit = if attempt.waits() { None } else { Arc::clone(&self.binds).acquire_owned().await.ok() };
+        let permit = attempt.outer_permit().await;
         let (ended, cancel) = (self.ended.clone(), cancel.clone());
         tokio::spawn(async move {
             // Abort the binding if the leader Lease is lost.
@@ -280,20 +284,31 @@ impl Driver {
                 result = attempt.run() => result,
                 () = cancel.cancelled() => return,
             };
-            let Attempt { recorder, pod, node, given, .. } = attempt;
-            let failed = result.is_err();
-            if !failed {
-                let meta = &pod.metadata;
-                let note = format!("Successfully assigned {}/{} to {node}", meta.namespace, meta.name);
-                recorder.record(report::pod_event(&pod, EventType::Normal, ("Scheduled", "Binding"), &note));
-                metrics::observe_bound(next.first.elapsed(), next.attempts);
-            }
+            let result = unfinished.of(attempt, result.is_ok(), next.first, next.attempts);
             drop(permit);
             // The send fails only if the scheduling loop has stopped.
-            let _ = ended
-                .send(BindResult { pod, failed, assumed_volumes: promises, selected, claims, given: given.into_inner() })
-                .await;
+            let _ = ended.send(result).await;
         });
+    }
+
+    /// Returns the binding cycle of an assumed pod, and the result that [`BindResult::of`] completes.
+    fn attempt(&self, assumed: Assumed) -> (Attempt, BindResult) {
+        let Assumed { pod, node, volumes, devices, promises: assumed_volumes, claims } = assumed;
+        let selected = volumes.provision.clone();
+        let result = BindResult { pod: Arc::clone(&pod), failed: true, assumed_volumes, selected, claims, given: Vec::new() };
+        let attempt = Attempt {
+            client: self.client.clone(),
+            recorder: self.recorder.clone(),
+            pod,
+            node,
+            volumes,
+            devices,
+            permits: Arc::clone(&self.binds),
+            claims: Arc::clone(&self.claims),
+            given: claims::Given::default(),
+            cancellation: Arc::default(),
+        };
+        (attempt, result)
     }
 
     /// Handles a binding result. A success is confirmed later by the pod watch. A failure reverts the assumed state and requeues
@@ -322,7 +337,7 @@ impl Driver {
             events.push(Event::Devices);
         }
         let uid = &ended.pod.metadata.uid;
-        if self.queue.is_in_flight(uid) {
+        if self.queue.is_in_flight(uid) || self.cluster.groups.is_unbound(&ended.pod) {
             self.cluster.displace(uid);
             self.queue.failed(uid, now);
             events.push(Event::PodLeft(Arc::clone(&ended.pod)));
@@ -361,8 +376,11 @@ impl Driver {
         }
     }
 
-    async fn refuse(&mut self, next: &Next, refused: Refused) {
+    async fn refuse(&mut self, next: &Next, mut refused: Refused) {
         let pod = Arc::clone(&next.pod);
+        if refused.plugins.contains(node_resources_fit::NAME) && self.gangs.reserves_against(pod.spec.priority) {
+            refused.message += " Some capacity is reserved for a waiting PodGroup.";
+        }
         let looked = !refused.is_undecided && !self.cluster.is_empty();
         let attempted = looked && (refused.preemption.is_some() || refused.forgets_nomination);
         if attempted {
@@ -374,7 +392,7 @@ impl Driver {
         let mut withdrawn = Vec::new();
         let nominated = match &refused.preemption {
             Some(preemption) => {
-                let less = |other: &&Arc<Pod>| other.spec.priority < pod.spec.priority;
+                let less = |other: &&Arc<Pod>| other.spec.priority < pod.spec.priority && other.spec.group.is_none();
                 withdrawn = self.cluster.nominated(&preemption.node).iter().filter(less).cloned().collect();
                 self.expect(&pod, Some(&preemption.node));
                 withdrawn.iter().for_each(|other| self.expect(other, None));

@@ -8,7 +8,7 @@ use std::{
 
 use futures::future::join_all;
 use kontiki_api::resources::{
-    CSI_DRIVERS, CSI_STORAGE_CAPACITIES, DEVICE_CLASSES, NODES, PODS, RESOURCE_CLAIMS, RESOURCE_SLICES, ResourceKey,
+    CSI_DRIVERS, CSI_STORAGE_CAPACITIES, DEVICE_CLASSES, NODES, POD_GROUPS, PODS, RESOURCE_CLAIMS, RESOURCE_SLICES, ResourceKey,
     VOLUME_ATTACHMENTS,
 };
 use kontiki_client::{Client, reflector::ObjectKey};
@@ -22,6 +22,7 @@ use crate::{
     model::{
         Node, Pod,
         devices::{DeviceClass, ResourceClaim, ResourceSlice},
+        pod_group::PodGroup,
         storage::{Attachment, Claim, CsiDriver, CsiNode, StorageCapacity, StorageClass, Volume},
         workload::{DisruptionBudget, Namespace, Workload},
     },
@@ -48,6 +49,9 @@ pub struct Observed {
     device_classes: Inbox<DeviceClass>,
     slices: Inbox<ResourceSlice>,
     budgets: Inbox<DisruptionBudget>,
+    /// In a process without gang scheduling, opened when a pod names a group: the API server may not serve the resource.
+    groups: Option<Inbox<PodGroup>>,
+    connection: (Client, Arc<Notify>, CancellationToken),
     workloads: Vec<(&'static str, Inbox<Workload>)>,
     known_pods: HashMap<ObjectKey, Arc<Pod>>,
 }
@@ -76,6 +80,8 @@ impl Observed {
             device_classes: Inbox::open(client, DEVICE_CLASSES, notify, cancel),
             slices: Inbox::open(client, RESOURCE_SLICES, notify, cancel),
             budgets: Inbox::open(client, key("policy", "poddisruptionbudgets", "PodDisruptionBudget", true), notify, cancel),
+            groups: kontiki_api::gates::gang_scheduling().then(|| Inbox::open(client, POD_GROUPS, notify, cancel)),
+            connection: (client.clone(), Arc::clone(notify), cancel.clone()),
             workloads: workloads.into_iter().map(|key| (key.kind, Inbox::open(client, key, notify, cancel))).collect(),
             known_pods: HashMap::new(),
         }
@@ -98,6 +104,7 @@ impl Observed {
             self.device_classes.synced(),
             self.slices.synced(),
             self.budgets.synced(),
+            join_all(self.groups.iter().map(|inbox| inbox.synced())),
             join_all(self.workloads.iter().map(|(_, inbox)| inbox.synced())),
         );
     }
@@ -139,6 +146,14 @@ impl Observed {
             };
             change(before, pod, cluster, queue, schedulers, now, &mut events);
         }
+        if self.groups.is_none() && !cluster.groups.changed.is_empty() {
+            let (client, notify, cancel) = &self.connection;
+            self.groups = Some(Inbox::open(client, POD_GROUPS, notify, cancel));
+        }
+        for (key, group) in self.groups.iter().flat_map(Inbox::take) {
+            cluster.groups.set((key.namespace, key.name), group);
+        }
+        cluster.groups.may_fit |= events.iter().any(|event| !matches!(event, Event::PodPlaced(_)));
         events.iter().for_each(|event| queue.event(event, now));
         events.iter().any(|event| matches!(event, Event::NodeLeft | Event::PodLeft(_)))
     }
@@ -213,7 +228,7 @@ fn is_same(before: &Node, after: &Node) -> bool {
 }
 
 /// Applies one pod change to the cache and the queue, and appends the resulting events.
-fn change(
+pub(crate) fn change(
     before: Option<Arc<Pod>>,
     after: Option<Arc<Pod>>,
     cluster: &mut Cluster,
@@ -222,6 +237,7 @@ fn change(
     now: Instant,
     events: &mut Vec<Event>,
 ) {
+    cluster.groups.set_pod(before.as_ref(), after.as_ref());
     let replaced = |before: &&Arc<Pod>| after.as_ref().is_none_or(|after| after.metadata.uid != before.metadata.uid);
     if let Some(before) = before.as_ref().filter(replaced) {
         queue.remove(&before.metadata.uid);
@@ -265,7 +281,8 @@ fn change(
         if !same || going != was_going || before.is_none_or(|before| before.status.start_time != pod.status.start_time) || going {
             cluster.place(pod, &node);
         }
-    } else if pod.waits_for(schedulers) {
+    } else if pod.waits_for(schedulers) && (pod.spec.group.is_none() || queue.contains(uid)) {
+        // `gang` queues the pods of a group once it has its minimum.
         let nominated = |pod: &Arc<Pod>| pod.status.nominated_node_name.clone();
         // An assumed pod already counts on its node, so it must not also count as nominated.
         let is_placed = cluster.place_of(uid).is_some();

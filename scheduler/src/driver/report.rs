@@ -53,7 +53,7 @@ pub fn preempted(victim: &Pod, preemptor: &Pod, note: &str) -> SeriesEvent {
     SeriesEvent { by: preemptor.scheduler().to_owned(), related: Some(reference(preemptor)), ..event }
 }
 
-fn time(now: Timestamp) -> String {
+pub fn time(now: Timestamp) -> String {
     now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
@@ -119,23 +119,23 @@ async fn patch_status(client: &Client, pod: &Pod, patch: Value) -> Result<(), Er
     client.patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Strategic(patch)).await.map(drop)
 }
 
-/// Sets `DisruptionTarget` on each victim and deletes it with its own grace period. Returns whether all evictions succeeded.
+/// Sets `DisruptionTarget` on a pod and deletes it with its own grace period.
+pub async fn evict(client: &Client, victim: &Pod, message: &str) -> Result<(), Error> {
+    let meta = &victim.metadata;
+    let condition = json!({
+        "type": "DisruptionTarget", "status": "True", "reason": default_preemption::REASON, "message": message,
+        "lastTransitionTime": time(Timestamp::now()), "observedGeneration": meta.generation,
+    });
+    patch_status(client, victim, json!({ "metadata": { "uid": meta.uid }, "status": { "conditions": [condition] } })).await?;
+    client.delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await
+}
+
+/// Evicts the victims that are not terminating yet. Returns whether all evictions succeeded.
 pub async fn evict_victims(client: &Client, recorder: &SeriesRecorder, preemptor: &Arc<Pod>, preemption: &Preemption) -> bool {
-    let scheduler = preemptor.scheduler();
-    let evict = async |victim: &Arc<Pod>| {
-        let meta = &victim.metadata;
-        let condition = json!({
-            "type": "DisruptionTarget", "status": "True", "reason": default_preemption::REASON,
-            "message": format!("{scheduler}: preempting to accommodate a higher priority pod"),
-            "lastTransitionTime": time(Timestamp::now()), "observedGeneration": meta.generation,
-        });
-        let patch = json!({ "metadata": { "uid": meta.uid }, "status": { "conditions": [condition] } });
-        patch_status(client, victim, patch).await?;
-        client.delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await
-    };
+    let message = format!("{}: preempting to accommodate a higher priority pod", preemptor.scheduler());
     let mut all_go = true;
     for victim in preemption.victims.iter().filter(|victim| victim.metadata.deletion_timestamp.is_none()) {
-        match evict(victim).await {
+        match evict(client, victim, &message).await {
             Ok(()) => {
                 let note = format!("Preempted by pod {} on node {}", preemptor.metadata.uid, preemption.node);
                 recorder.record(preempted(victim, preemptor, &note));

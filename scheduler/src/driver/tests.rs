@@ -415,3 +415,23 @@ async fn repeated_failed_scheduling_events_form_a_series() {
     assert_eq!(*repeated, format!("{path}/{}", event["metadata"]["name"].as_str().unwrap()));
     assert_eq!(series["series"]["count"], 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_pod_of_a_gang_is_bound_while_one_lacks_its_volume() {
+    let cancel = CancellationToken::new();
+    let (api, mut driver, _endings) = without_volumes(json!({}), &cancel);
+    let group = json!({"spec": {"schedulingPolicy": {"gang": {"minCount": 2}}}});
+    driver.cluster.groups.set(("n".into(), "g".into()), Some(Arc::new(group.into())));
+    for (name, volumes) in [("plain", json!([])), ("waits", json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]))]
+    {
+        let member = pod(name, json!({}), json!({"volumes": volumes, "schedulingGroup": {"podGroupName": "g"}}));
+        driver.cluster.groups.set_pod(None, Some(&member));
+    }
+    driver.plan_gangs(true);
+    assert_eq!(driver.cluster.place_of("plain"), Some("a"));
+    let timed_out = driver.gang_tasks.join_next().await.unwrap();
+    driver.on_gang_done(timed_out, Instant::now());
+    assert_eq!(driver.cluster.place_of("plain"), None);
+    assert!(!api.requests.lock().iter().any(|(path, _)| path.ends_with("/binding")));
+    cancel.cancel();
+}

@@ -5,6 +5,7 @@ pub mod devices;
 pub mod extended;
 pub mod node;
 pub mod pod;
+pub mod pod_group;
 pub mod requests;
 pub mod resized;
 pub mod storage;
