@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kontiki_scheduler::{
-    cluster::Cluster,
+    cluster::{Cluster, group_of},
     model::{Node, Pod},
 };
 
@@ -64,6 +64,12 @@ pub fn pod_blocker(pod: &Pod) -> Option<String> {
             blocked_by(pod, &format!("has local storage in the volume {volume}"))
         }
     }
+}
+
+/// Why a pod must stay for its gang: evicting one pod interrupts them all.
+pub fn gang_blocker(pod: &Pod, cluster: &Cluster) -> Option<String> {
+    let group = cluster.groups.get(&group_of(pod)?).filter(|group| group.minimum > 1 && safe_to_evict(pod) != Some(true))?;
+    blocked_by(pod, &format!("belongs to the gang {}", group.metadata.name))
 }
 
 /// Why PodDisruptionBudgets keep a drain from starting. Once it has started, the eviction API enforces them.

@@ -170,7 +170,7 @@ impl Pass<'_> {
         };
         let mut simulation = Simulation::new(cluster);
         let start = simulation.checkpoint();
-        self.scale_up(groups, &pending, &mut simulation, state);
+        let pending = self.scale_up(groups, &pending, &mut simulation, state);
         simulation.roll_back(start);
         if self.planner.last_scan.is_none_or(|last| now < last || has_elapsed(last, self.planner.settings.scan_interval, now)) {
             self.planner.last_scan = Some(now);

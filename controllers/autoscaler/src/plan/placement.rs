@@ -3,9 +3,13 @@
 //! Pods and nodes are ordered deterministically, so the next pass packs the same pods onto the requested nodes and does not
 //! request more.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
-use kontiki_scheduler::{model::Pod, simulation::Simulation};
+use kontiki_scheduler::{
+    cluster::{Cluster, GroupKey, Members, group_of},
+    model::Pod,
+    simulation::Simulation,
+};
 
 use super::{EXPENDABLE_BELOW, template::is_simulated};
 
@@ -19,6 +23,20 @@ pub fn unschedulable(pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
             && pod.condition("PodScheduled").is_some_and(|scheduled| scheduled.reason == "Unschedulable")
     };
     sorted(pods.iter().filter(is_unschedulable).cloned().collect())
+}
+
+/// Splits pending pods into the gangs that are below their minimum, by priority and age, and the pods that are placed singly. Omits
+/// a gang that has too few pods.
+pub fn split_gangs(cluster: &Cluster, pods: &[Arc<Pod>]) -> (Vec<(GroupKey, Members)>, Vec<Arc<Pod>>) {
+    let mut groups: BTreeMap<GroupKey, Members> = BTreeMap::new();
+    let mut singles = pods.to_vec();
+    singles.retain(|pod| {
+        group_of(pod).is_none_or(|key| groups.entry(key).or_insert_with_key(|key| cluster.members(key)).needed == 0)
+    });
+    let mut gangs: Vec<_> =
+        groups.into_iter().filter(|(_, members)| (1..=members.pending.len()).contains(&members.needed)).collect();
+    gangs.sort_by_key(|(_, members)| (Reverse(members.priority()), members.pending[0].metadata.creation_timestamp));
+    (gangs, singles)
 }
 
 pub fn sorted(mut pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {

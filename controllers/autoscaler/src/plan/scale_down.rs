@@ -110,7 +110,11 @@ impl Pass<'_> {
     }
 
     fn blocker(&self, node: &Node, simulation: &Simulation<'_>) -> Option<String> {
-        let of_pod = |pod: &Arc<Pod>| eviction::pod_blocker(pod).or_else(|| eviction::budget_blocker(pod, simulation.cluster()));
+        let of_pod = |pod: &Arc<Pod>| {
+            eviction::pod_blocker(pod)
+                .or_else(|| eviction::budget_blocker(pod, simulation.cluster()))
+                .or_else(|| eviction::gang_blocker(pod, simulation.cluster()))
+        };
         let pods = self.pods_on(&node.metadata.name).filter(|pod| eviction::must_move(pod));
         // Take the minimum so that every pass reports the same reason.
         eviction::node_blocker(node)

@@ -6,7 +6,8 @@ use std::{collections::HashMap, sync::Arc};
 
 use kontiki_client::events::EventType;
 use kontiki_scheduler::{
-    model::{Node, Pod, pod::Shape},
+    cluster::Members,
+    model::{Node, Pod, pod::Shape, pod_group::RESERVED},
     simulation::Simulation,
 };
 
@@ -29,14 +30,18 @@ struct Estimate {
     waste: f64,
 }
 
+/// A group, its node template and its [`Pass::capacity`].
+type Candidate<'a> = (&'a Group, Option<&'a Node>, Result<usize, &'static str>);
+
 impl Pass<'_> {
+    /// Returns the pending pods to keep nodes for: all but the gangs that cannot be placed.
     pub(super) fn scale_up(
         &mut self,
         groups: &[Group],
         pending: &[Arc<Pod>],
         simulation: &mut Simulation<'_>,
         state: &mut State,
-    ) {
+    ) -> Vec<Arc<Pod>> {
         let mut templates = Vec::new();
         for group in groups {
             let state = state.groups.entry(group.name.clone()).or_default();
@@ -49,7 +54,7 @@ impl Pass<'_> {
             templates.push(template);
         }
         if pending.is_empty() {
-            return;
+            return Vec::new();
         }
         let mut candidates = Vec::new();
         for (group, template) in groups.iter().zip(&templates) {
@@ -59,39 +64,77 @@ impl Pass<'_> {
             }
             candidates.push((group, template.as_ref(), self.capacity(group, state)));
         }
-        let mut pods = placement::place_pending(simulation, pending);
+        let (gangs, mut awaited) = placement::split_gangs(simulation.cluster(), pending);
+        let singles = awaited.clone();
+        for (key, Members { pending: pods, needed, .. }) in gangs {
+            let fits = self.grow(&mut candidates, &pods, needed, simulation, state);
+            let is_reserved =
+                simulation.cluster().groups.get(&key).is_some_and(|group| group.scheduled.message.ends_with(RESERVED));
+            if is_reserved && !fits {
+                // The scheduler keeps other pods out of this capacity.
+                placement::place_pending(simulation, &pods);
+            }
+            if is_reserved || fits {
+                awaited.extend(pods);
+            }
+        }
+        self.grow(&mut candidates, &singles, 0, simulation, state);
+        awaited
+    }
+
+    /// Places pods and requests the nodes that they need. If fewer than `needed` would fit, changes nothing and returns false.
+    fn grow(
+        &mut self,
+        candidates: &mut [Candidate<'_>],
+        all: &[Arc<Pod>],
+        needed: usize,
+        simulation: &mut Simulation<'_>,
+        state: &mut State,
+    ) -> bool {
+        let (start, mut left) = (simulation.checkpoint(), candidates.to_vec());
+        let (mut pods, mut chosen, mut estimates) =
+            (placement::place_pending(simulation, all), Vec::new(), Vec::<Estimate>::new());
         while !pods.is_empty() {
-            let mut estimates = Vec::new();
-            for (_, template, capacity) in &candidates {
+            estimates.clear();
+            for (_, template, capacity) in &left {
                 let checkpoint = simulation.checkpoint();
                 estimates.push(self.estimate(simulation, *template, *capacity, &pods));
                 simulation.roll_back(checkpoint);
             }
             let useful = estimates.iter().enumerate().filter(|(_, estimate)| estimate.nodes > 0);
-            let Some((best, _)) = useful.min_by(|(_, a), (_, b)| a.waste.total_cmp(&b.waste)) else {
-                for pod in &pods {
-                    let reason = |((group, ..), estimate): (&(&Group, _, _), &Estimate)| {
-                        Some(format!("{}: {}", group.name, estimate.reasons.get(&pod.shape)?))
-                    };
-                    let reasons: Vec<String> = candidates.iter().zip(&estimates).filter_map(reason).collect();
-                    let reasons = if reasons.is_empty() { "no node group".to_owned() } else { reasons.join("; ") };
-                    self.explain("Pod", &pod.metadata, "NotTriggerScaleUp", format!("pod didn't trigger scale-up: {reasons}"));
-                }
-                return;
+            let Some((best, _)) = useful.min_by(|(_, a), (_, b)| a.waste.total_cmp(&b.waste)) else { break };
+            let (_, template, capacity) = left[best];
+            let Estimate { nodes, placed, remaining, .. } = self.estimate(simulation, template, capacity, &pods);
+            (left[best].2, pods) = (capacity.map(|capacity| capacity - nodes), remaining);
+            chosen.push((best, nodes, placed));
+        }
+        let fitting = all.len() - pods.len();
+        let gang = (fitting < needed)
+            .then(|| format!("its PodGroup needs {needed} pods placed together, but at most {fitting} would fit"));
+        for pod in &pods {
+            let reason = |((group, ..), estimate): (&Candidate<'_>, &Estimate)| {
+                Some(format!("{}: {}", group.name, estimate.reasons.get(&pod.shape)?))
             };
-            let (group, template, capacity) = candidates[best];
-            let chosen = self.estimate(simulation, template, capacity, &pods);
+            let reasons: Vec<String> = gang.iter().cloned().chain(left.iter().zip(&estimates).filter_map(reason)).collect();
+            let reasons = if reasons.is_empty() { "no node group".to_owned() } else { reasons.join("; ") };
+            self.explain("Pod", &pod.metadata, "NotTriggerScaleUp", format!("pod didn't trigger scale-up: {reasons}"));
+        }
+        if gang.is_some() {
+            simulation.roll_back(start);
+            return false;
+        }
+        for (index, nodes, placed) in chosen {
+            let group = candidates[index].0;
             let state = state.groups.entry(group.name.clone()).or_default();
             let (name, size) = (&group.name, state.size());
-            let message =
-                format!("pod triggered scale-up: [{{{name} {size}->{} (max: {})}}]", size + chosen.nodes, group.max_size);
-            for pod in &chosen.placed {
+            let message = format!("pod triggered scale-up: [{{{name} {size}->{} (max: {})}}]", size + nodes, group.max_size);
+            for pod in &placed {
                 self.explain("Pod", &pod.metadata, "TriggeredScaleUp", message.clone());
             }
-            self.request(group, state, chosen.nodes);
-            candidates[best].2 = self.capacity(group, state);
-            pods = chosen.remaining;
+            self.request(group, state, nodes);
+            candidates[index].2 = self.capacity(group, state);
         }
+        true
     }
 
     /// Returns how many machines can be added to a group (at least one), or the reason why the group cannot grow.

@@ -23,6 +23,8 @@ struct World {
     pods: Vec<Arc<Pod>>,
     budgets: Vec<Value>,
     volume: Option<Value>,
+    /// The minimum of the PodGroup `g`.
+    minimum: usize,
     daemon_sets: Vec<Arc<DaemonSet>>,
     results: Vec<CallResult>,
     running: BTreeSet<String>,
@@ -73,6 +75,7 @@ impl World {
             pods: Vec::new(),
             budgets: Vec::new(),
             volume: None,
+            minimum: 0,
             daemon_sets: Vec::new(),
             results: Vec::new(),
             running: BTreeSet::new(),
@@ -115,6 +118,10 @@ impl World {
             cluster.budgets.insert(("n".into(), "b".into()), Arc::new(serde_json::from_value(budget.clone()).unwrap()));
         }
         cluster.volumes.extend(self.volume.clone().map(|volume| ("v".to_owned(), Arc::new(volume.into()))));
+        self.pods.iter().for_each(|pod| cluster.groups.set_pod(None, Some(pod)));
+        let gang =
+            json!({ "metadata": { "name": "g" }, "spec": { "schedulingPolicy": { "gang": { "minCount": self.minimum } } } });
+        cluster.groups.set(("n".into(), "g".into()), Some(Arc::new(gang.into())));
         cluster.reorder();
         let contents = |cluster: &Cluster| -> Vec<_> {
             let pods =
@@ -376,4 +383,40 @@ fn node_with_local_volume_is_kept_whether_ready_unready_or_draining() {
         assert_eq!([1, 3600, 3600].map(|seconds| world.after(seconds)), ["", "", ""]);
         world.assert_event("kept: it holds volume v of claim n/data");
     }
+}
+
+fn member() -> Value {
+    json!({ "spec": { "schedulingGroup": { "podGroupName": "g" } } })
+}
+
+#[test]
+fn nodes_are_added_for_a_whole_gang_or_not_at_all() {
+    use rand::{Rng, SeedableRng, rngs::StdRng};
+    for seed in 0..100 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let [first, second, pods, minimum] = [3_usize, 2, 12, 12].map(|most| random.random_range(1..=most));
+        let mut world = World { minimum, ..World::new(vec![group("a", "2", first), group("b", "2", second)]) };
+        world.nodes.push(node("fixed", "2"));
+        world.pending(pods, "1", &member());
+        let fitting = pods.min((1 + first + second) * 2);
+        let expected = if fitting >= minimum { fitting.div_ceil(2) - 1 } else { 0 };
+        assert_eq!(world.after(0).matches("create").count(), expected, "seed {seed}");
+        assert_eq!(world.after(1), "", "seed {seed}");
+        if (fitting + 1..=pods).contains(&minimum) {
+            world.assert_event(&format!("needs {minimum} pods placed together, but at most {fitting} would fit"));
+        }
+    }
+}
+
+#[test]
+fn nodes_are_kept_for_a_running_gang_but_not_for_one_that_cannot_fit() {
+    let mut world = World { minimum: 9, ..World::new(vec![group("a", "2", 2)]) };
+    world.join("a1");
+    world.join("a2");
+    world.pods.push(pod("running", "a1", "100m", member()));
+    world.pending(8, "1", &member());
+    world.after(0);
+    world.after(60);
+    assert!(world.after(3600).ends_with("cordon a2"));
+    world.assert_event("belongs to the gang g");
 }
