@@ -8,6 +8,7 @@ mod containerd;
 mod dashboard;
 mod egress;
 mod faults;
+mod gangs;
 mod images;
 mod lifecycle;
 mod membership;
@@ -29,6 +30,7 @@ const SUITES: &[(&str, &[(&str, Test)])] = &[
     ("dashboard", dashboard::TESTS),
     ("egress", egress::TESTS),
     ("faults", faults::TESTS),
+    ("gangs", gangs::TESTS),
     ("images", images::TESTS),
     ("lifecycle", lifecycle::TESTS),
     ("membership", membership::TESTS),
