@@ -5,7 +5,7 @@ use clap::Command;
 const CLUSTER: &str = "up down list status dashboard cluster-info version api-resources server agent install uninstall node cordon uncordon \
     drain taint config auth";
 const WORKLOADS: &str = "get describe apply create run expose set label annotate patch edit diff delete logs exec cp \
-    port-forward scale autoscale rollout wait events top image";
+    port-forward scale autoscale rollout wait events top image compose";
 
 /// Replaces the help's flat subcommand list with groups. Commands not in `CLUSTER` or `WORKLOADS` are listed under "Operations".
 pub fn group_commands(program: Command) -> Command {

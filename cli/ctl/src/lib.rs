@@ -57,6 +57,8 @@ enum Command {
     Changes(changes::Command),
     #[command(flatten)]
     Pods(pods::Command),
+    /// Run the services of a Compose file
+    Compose(changes::compose::Arguments),
     /// Inspect authorization
     #[command(subcommand)]
     Auth(auth::Command),
@@ -78,6 +80,7 @@ async fn dispatch(command: Command, connection: &Connection) -> Result<ExitCode>
         Command::Events(arguments) => events::run(&arguments, &session()?).await,
         Command::Changes(command) => command.run(&session()?).await,
         Command::Pods(command) => command.run(&session()?).await,
+        Command::Compose(arguments) => Box::pin(arguments.run(connection)).await,
         Command::Auth(auth::Command::CanI(arguments)) => arguments.run(&session()?).await,
         Command::Config(command) => command.run(connection).map(|()| ExitCode::SUCCESS),
         Command::ApiResources(arguments) => api_resources::run(&arguments, &session()?).await,

@@ -1,6 +1,7 @@
 //! The commands that change objects or wait for them.
 
 mod apply;
+pub mod compose;
 mod create;
 mod delete;
 mod diff;

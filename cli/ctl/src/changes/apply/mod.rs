@@ -8,7 +8,7 @@ pub mod diagnosis;
 mod display;
 pub mod interrupt;
 mod migration;
-mod progress;
+pub mod progress;
 pub mod writer;
 
 use std::{collections::HashSet, process::ExitCode, time::Duration};

@@ -1,0 +1,84 @@
+//! Reads a project's files from the disk, within size limits.
+
+use std::{
+    fs,
+    io::{self, Read},
+    os::unix::fs::PermissionsExt,
+    path::Path,
+};
+
+use kontiki_compose::{BYTES_MAX, File, Files};
+
+/// Maximum number of files and directories in a bind mount. The pod's spec lists each file.
+const ENTRIES_MAX: usize = 500;
+
+pub struct Disk;
+
+impl Files for Disk {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        if path == Path::new("-") { read(io::stdin(), BYTES_MAX) } else { read(fs::File::open(path)?, BYTES_MAX) }
+    }
+
+    fn tree(&self, path: &Path) -> io::Result<Vec<File>> {
+        let root = fs::canonicalize(path)?;
+        let (mut files, mut pending, mut entries, mut budget) = (Vec::new(), vec![root.clone()], 0, BYTES_MAX);
+        while let Some(path) = pending.pop() {
+            let refuse = |problem: &str| io::Error::other(format!("{} {problem}", path.display()));
+            // Such a link would upload a file that Docker's bind mount does not expose.
+            if !fs::canonicalize(&path)?.starts_with(&root) {
+                return Err(refuse("is a link to the outside of the directory"));
+            }
+            let metadata = fs::metadata(&path)?;
+            if metadata.is_file() {
+                let relative =
+                    path.strip_prefix(&root).ok().and_then(Path::to_str).ok_or_else(|| refuse("is not named in UTF-8"))?;
+                let contents = read(fs::File::open(&path)?, budget)?;
+                budget -= contents.len();
+                files.push(File {
+                    path: relative.to_owned(),
+                    is_executable: metadata.permissions().mode() & 0o111 != 0,
+                    contents,
+                });
+            } else if metadata.is_dir() {
+                for entry in fs::read_dir(&path)? {
+                    pending.push(entry?.path());
+                    entries += 1;
+                    if entries > ENTRIES_MAX {
+                        return Err(io::Error::other(format!("more than {ENTRIES_MAX} files")));
+                    }
+                }
+            } else {
+                return Err(refuse("is not a regular file"));
+            }
+        }
+        files.sort_by(|one, other| one.path.cmp(&other.path));
+        Ok(files)
+    }
+}
+
+fn read(source: impl Read, budget: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(budget as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > budget { Err(io::Error::other("more than 1 MiB")) } else { Ok(bytes) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bind_mount_is_bounded_and_stays_in_its_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |path: &str| directory.path().join(path);
+        fs::create_dir_all(at("site/css")).unwrap();
+        for file in ["key", "site/index", "site/css/a"] {
+            fs::write(at(file), vec![0; BYTES_MAX / 2]).unwrap();
+        }
+        let list = |path: &str| Disk.tree(&at(path)).map(|files| files.into_iter().map(|file| file.path).collect::<Vec<_>>());
+        assert_eq!(list("site").unwrap(), ["css/a", "index"]);
+        assert_eq!(list("key").unwrap(), [""]);
+        assert_eq!(list(".").unwrap_err().to_string(), "more than 1 MiB");
+        std::os::unix::fs::symlink("../key", at("site/link")).unwrap();
+        assert!(list("site").unwrap_err().to_string().contains("link to the outside"));
+    }
+}

@@ -1,0 +1,180 @@
+//! `kontiki compose`: runs a Compose project in a namespace. `kontiki_compose` decides what its objects are.
+//!
+//! Invariant: only objects with the project's label are changed or deleted. The Namespace is never deleted.
+
+mod files;
+mod ports;
+mod preflight;
+mod stack;
+mod up;
+
+use std::{env, path::PathBuf, process::ExitCode, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use kontiki_compose::{Options, Plan, Project, SERVICE_LABEL, object_name};
+
+use self::{files::Disk, stack::Stack};
+use crate::{Connection, duration, get, output, pods::logs, printers::yaml};
+
+/// The arguments of `compose`.
+#[derive(Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    project: ProjectFlags,
+    #[command(subcommand)]
+    command: Command,
+}
+
+/// Accepted before and after the subcommand. Of a global flag's values, clap would keep only those after it.
+#[derive(Args)]
+#[command(about = None, long_about = None)]
+struct ProjectFlags {
+    /// Compose file, or - for standard input; later files override earlier ones [default: compose.yaml and its override file]
+    #[arg(short, long, value_name = "FILE")]
+    file: Vec<PathBuf>,
+    /// Name of the project and, without --namespace, of its namespace [default: the file's `name`, else its directory's]
+    #[arg(short, long, value_name = "NAME")]
+    project_name: Option<String>,
+    /// File with the variables for interpolation; repeatable [default: .env]
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// Also enable the services of this profile; repeatable
+    #[arg(long, value_name = "NAME")]
+    profile: Vec<String>,
+}
+
+#[derive(clap::Subcommand)]
+enum Command {
+    /// Create or update the services in the order of their dependencies, and wait until they are healthy
+    Up {
+        #[command(flatten)]
+        project: ProjectFlags,
+        /// Delete the services that the files do not define
+        #[arg(long)]
+        remove_orphans: bool,
+        /// How long to wait for each service; 0 means without limit
+        #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "5m")]
+        timeout: Duration,
+        /// Always in effect: the services run in the background
+        #[arg(short = 'd', long = "detach", visible_alias = "wait")]
+        _detach: bool,
+    },
+    /// Delete the project's services, and keep its volumes
+    Down {
+        #[command(flatten)]
+        project: ProjectFlags,
+        /// Also delete the project's volumes with their data
+        #[arg(short, long)]
+        volumes: bool,
+    },
+    /// List the project's pods and published ports
+    Ps(ProjectFlags),
+    /// Print the logs of the project's containers
+    Logs {
+        #[command(flatten)]
+        project: ProjectFlags,
+        /// Only these services
+        #[arg(value_name = "SERVICE")]
+        services: Vec<String>,
+        /// Keep printing the output of the current containers
+        #[arg(long)]
+        follow: bool,
+        /// Number of lines from the end of each log [default: all]
+        #[arg(long, value_name = "LINES")]
+        tail: Option<u32>,
+        /// Start each line with its timestamp
+        #[arg(short, long)]
+        timestamps: bool,
+    },
+    /// Print the project's objects, Secrets included; needs no cluster
+    Convert(ProjectFlags),
+}
+
+impl Arguments {
+    pub async fn run(self, connection: &Connection) -> Result<ExitCode> {
+        let options = self.options()?;
+        let existing = || {
+            let name = match &options.name {
+                Some(name) => Project::check_name(name).map(|()| name.clone())?,
+                None => Project::load(&options, &Disk)?.name,
+            };
+            Stack::new(connection, namespace(connection, &name)?, name)
+        };
+        match self.command {
+            Command::Convert(_) => convert(&plan(&options, connection)?.1)?,
+            Command::Up { remove_orphans, timeout, .. } => {
+                let (name, plan) = plan(&options, connection)?;
+                let stack = Stack::new(connection, namespace(connection, &name)?, name)?;
+                let timeout = if timeout.is_zero() { Duration::MAX } else { timeout };
+                Box::pin(up::run(&stack, &plan, remove_orphans, timeout)).await?;
+            }
+            Command::Down { volumes, .. } => Box::pin(existing()?.down(volumes)).await?,
+            Command::Ps(_) => {
+                let stack = existing()?;
+                let arguments = parse::<get::Arguments>(&["pods", "-l", &stack.selector(&[]), "-L", SERVICE_LABEL])?;
+                let code = Box::pin(get::run(&arguments, &stack.session)).await?;
+                if code == ExitCode::SUCCESS {
+                    Box::pin(ports::print(&stack)).await?;
+                }
+                return Ok(code);
+            }
+            Command::Logs { services, follow, tail, timestamps, .. } => {
+                let stack = existing()?;
+                let (selector, tail) = (stack.selector(&services), format!("--tail={}", tail.map_or(-1, i64::from)));
+                let mut words = vec!["-l", &selector, &tail, "--prefix", "--ignore-errors", "--max-log-requests=100"];
+                words.extend(follow.then_some("--follow").into_iter().chain(timestamps.then_some("--timestamps")));
+                Box::pin(parse::<logs::Arguments>(&words)?.run(&stack.session)).await?;
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn options(&self) -> Result<Options> {
+        let (Command::Up { project: after, .. }
+        | Command::Down { project: after, .. }
+        | Command::Logs { project: after, .. }
+        | Command::Ps(after)
+        | Command::Convert(after)) = &self.command;
+        let before = &self.project;
+        Ok(Options {
+            directory: env::current_dir().context("read the working directory")?,
+            environment: env::vars_os()
+                .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+                .collect(),
+            files: [&before.file[..], &after.file[..]].concat(),
+            env_files: [&before.env_file[..], &after.env_file[..]].concat(),
+            profiles: [&before.profile[..], &after.profile[..]].concat(),
+            name: after.project_name.as_ref().or(before.project_name.as_ref()).cloned(),
+        })
+    }
+}
+
+fn namespace(connection: &Connection, project: &str) -> Result<String> {
+    let namespace = connection.namespace.clone().unwrap_or_else(|| object_name(project));
+    ensure!(!namespace.trim().is_empty(), "--namespace is blank");
+    Ok(namespace)
+}
+
+/// Prints the warnings, and returns the project's name and plan.
+fn plan(options: &Options, connection: &Connection) -> Result<(String, Plan)> {
+    let project = Project::load(options, &Disk)?;
+    let name = project.name.clone();
+    let plan = project.plan(&namespace(connection, &name)?)?;
+    plan.warnings.iter().for_each(stack::warn);
+    Ok((name, plan))
+}
+
+fn convert(plan: &Plan) -> Result<()> {
+    for service in plan.services.iter().filter(|service| service.needs_loopback) {
+        stack::warn(format!("services.{}.ports: only a local cluster keeps a port on loopback", service.name));
+    }
+    let objects = [&plan.namespace].into_iter().chain(&plan.objects).chain(plan.services.iter().map(|service| &service.workload));
+    output::write(&objects.map(yaml::to_string).collect::<Vec<_>>().join("---\n"))
+}
+
+/// Parses the arguments of another client command.
+fn parse<T: Args>(words: &[&str]) -> Result<T> {
+    let command = T::augment_args(clap::Command::new("compose").no_binary_name(true));
+    Ok(T::from_arg_matches(&command.try_get_matches_from(words)?)?)
+}

@@ -1,0 +1,90 @@
+//! A project's published ports: whether they are free, and at which addresses they respond.
+
+use std::{
+    io::ErrorKind,
+    net::{Ipv4Addr, TcpListener, UdpSocket},
+    time::Duration,
+};
+
+use anyhow::{Result, anyhow, ensure};
+use kontiki_api::{object::meta, resources::SERVICES};
+use kontiki_compose::SERVICE_LABEL;
+use serde_json::Value;
+
+use super::stack::Stack;
+use crate::{
+    changes::requests,
+    object::{Object, items, text},
+    output,
+    table::Table,
+};
+
+fn balanced(objects: &[Object]) -> impl Iterator<Item = &Object> {
+    objects.iter().filter(|object| object.value["spec"]["type"] == "LoadBalancer")
+}
+
+/// The protocol and number of each port that has a fixed number.
+pub fn published(objects: &[Object]) -> Vec<(&str, u16)> {
+    let ports = balanced(objects).flat_map(|service| items(&service.value["spec"]["ports"]));
+    ports.filter_map(|port| Some((text(&port["protocol"]), u16::try_from(port["port"].as_u64()?).ok()?))).collect()
+}
+
+fn address(service: &Value) -> Option<&str> {
+    let ingress = &service["status"]["loadBalancer"]["ingress"][0];
+    ingress["ip"].as_str().or(ingress["hostname"].as_str())
+}
+
+/// Fails if another program or project listens on a port that a local cluster is to open.
+pub async fn check_free(stack: &Stack, desired: &[Object]) -> Result<()> {
+    let live = stack.list(&[SERVICES]).await?;
+    let own = published(&live);
+    for (protocol, port) in published(desired).into_iter().filter(|port| stack.is_local() && !own.contains(port)) {
+        let address = (Ipv4Addr::LOCALHOST, port);
+        let bind = || if protocol == "UDP" { UdpSocket::bind(address).err() } else { TcpListener::bind(address).err() };
+        // The cluster closes a port shortly after `down` has deleted its Service.
+        let mut attempts = 0;
+        while bind().is_some_and(|error| error.kind() == ErrorKind::AddrInUse) {
+            ensure!(attempts < 8, "{protocol} port {port} is in use on this machine; free it, or publish another one");
+            requests::back_off(&mut attempts).await;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until the LoadBalancer Services among `objects` have an address.
+pub async fn wait(stack: &Stack, objects: &[Object], timeout: Duration) -> Result<()> {
+    for service in balanced(objects) {
+        let (reference, mut cause) = (service.reference(), String::new());
+        let assigned = requests::watch_until(&stack.session, service, |live| {
+            let live = live.unwrap_or_default();
+            live["status"]["conditions"][0]["message"].as_str().unwrap_or("no load balancer serves it").clone_into(&mut cause);
+            Ok(address(&live).is_some().then_some(()))
+        });
+        let result = tokio::time::timeout(timeout, Box::pin(assigned)).await;
+        result.map_err(|_| anyhow!("{reference} has no address after {timeout:?}: {cause}"))??;
+    }
+    Ok(())
+}
+
+pub async fn print(stack: &Stack) -> Result<()> {
+    let mut services = stack.list(&[SERVICES]).await?;
+    services.retain(|service| service.value["spec"]["type"] != "ClusterIP");
+    if services.is_empty() {
+        return Ok(());
+    }
+    let mut table = Table::default();
+    table.row(["SERVICE", "PORT", "PUBLISHED AT"]);
+    for Object { value, .. } in &services {
+        let (host, field) = match text(&value["spec"]["type"]) {
+            "NodePort" => ("<node>", "nodePort"),
+            _ => (address(value).unwrap_or("<pending>"), "port"),
+        };
+        let host = if stack.is_local() { "127.0.0.1" } else { host };
+        for port in items(&value["spec"]["ports"]) {
+            let name = meta::label(value, SERVICE_LABEL).unwrap_or_default().to_owned();
+            table.row([name, format!("{}/{}", port["targetPort"], text(&port["protocol"])), format!("{host}:{}", port[field])]);
+        }
+    }
+    output::line("")?;
+    table.print()
+}

@@ -1,0 +1,133 @@
+//! The checks of `compose up` that need the cluster. They change nothing but create the Namespace, which a dry run requires.
+
+use std::time::Duration;
+
+use anyhow::{Context, Error, Result, ensure};
+use kontiki_api::{object::meta, resources::NODES};
+use kontiki_compose::{IMMUTABLE_ANNOTATION, PROJECT_LABEL, Plan};
+use tokio::time::Instant;
+
+use super::{
+    ports,
+    stack::{self, MANAGER, Stack},
+};
+use crate::{
+    changes::{readiness::true_condition, requests},
+    discovery::ResourceType,
+    dry_run::DryRun,
+    error,
+    object::{Object, items, text},
+    output,
+    targets::Target,
+};
+
+/// A kubelet reports new images every 10 s.
+const IMAGE_REPORT_TIMEOUT: Duration = Duration::from_secs(13);
+/// A Node's status lists only this many images.
+const LISTED_IMAGES_MAX: usize = 50;
+
+/// Returns the live objects that must be deleted before `desired` can be applied.
+pub async fn check(stack: &Stack, plan: &Plan, desired: &mut [Object]) -> Result<Vec<Object>> {
+    for service in &plan.services {
+        ensure!(
+            !service.needs_loopback || stack.is_local(),
+            "services.{}.ports: only a local cluster keeps a port on loopback; remove the port and use `kontiki port-forward`, \
+             or remove the address to publish it on every node",
+            service.name
+        );
+    }
+    check_external(stack, plan).await?;
+    let (mut outdated, mut trials) = (Vec::new(), Vec::new());
+    for object in desired.iter_mut() {
+        let mut trial_name = object.name().to_owned();
+        if let Some(live) = requests::read(&stack.session, object).await? {
+            let (reference, is_own) = (live.reference(), meta::label(&live.value, PROJECT_LABEL) == Some(stack.name.as_str()));
+            ensure!(
+                is_own,
+                "{reference} exists in {} and is not part of this project; choose another name with -p",
+                live.namespace()
+            );
+            ensure!(!meta::is_deleting(&live.value), "{reference} is still being deleted");
+            if live.resource.kind == "PersistentVolumeClaim" {
+                // The user may have expanded it.
+                object.value["spec"]["resources"] = live.value["spec"]["resources"].clone();
+            } else if is_outdated(&live, object) {
+                trial_name.push_str("-dry-run");
+                outdated.push(live);
+            }
+        }
+        let mut trial = object.clone();
+        meta::set(&mut trial.value, "name", trial_name);
+        trials.push(trial);
+    }
+    ports::check_free(stack, desired).await?;
+    check_images(stack, plan).await?;
+    let namespace = stack::object(&plan.namespace)?;
+    match requests::create(&stack.session, &namespace, DryRun::None.options(MANAGER)).await {
+        Ok(_) => stack::report(&namespace, "created"),
+        // A user who is confined to an existing namespace may not create it.
+        Err(error) if has_code(&error, 403) || has_code(&error, 409) => {}
+        Err(error) => return Err(error),
+    }
+    stack.apply(&trials, DryRun::Server).await.context("no service was changed")?;
+    Ok(outdated)
+}
+
+fn has_code(error: &Error, code: u16) -> bool {
+    error::status(error).is_some_and(|status| status.code == code)
+}
+
+/// As with Compose, a service that has exited runs again.
+fn is_outdated(live: &Object, desired: &Object) -> bool {
+    meta::annotation(&live.value, IMMUTABLE_ANNOTATION) != meta::annotation(&desired.value, IMMUTABLE_ANNOTATION)
+        || (live.resource.kind == "Job" && ["Complete", "Failed"].iter().any(|end| true_condition(&live.value, end).is_some()))
+}
+
+async fn check_external(stack: &Stack, plan: &Plan) -> Result<()> {
+    for value in &plan.external {
+        let object = stack::object(value)?;
+        let name = format!("the external {} in the namespace {}", object.reference(), object.namespace());
+        let live =
+            requests::read(&stack.session, &object).await?.with_context(|| format!("{name} does not exist; create it first"))?;
+        for key in value["data"].as_object().into_iter().flat_map(serde_json::Map::keys) {
+            ensure!(
+                live.value["data"][key].is_string() || live.value["binaryData"][key].is_string(),
+                "{name} lacks the key {key:?}"
+            );
+        }
+    }
+    Ok(())
+}
+
+async fn check_images(stack: &Stack, plan: &Plan) -> Result<()> {
+    let mut missing: Vec<&str> = plan.services.iter().filter_map(|service| service.built_image.as_deref()).collect();
+    let (deadline, mut attempts) = (Instant::now() + IMAGE_REPORT_TIMEOUT, 0);
+    while !missing.is_empty() {
+        ensure!(
+            Instant::now() < deadline,
+            "`build` needs an imported image, and no node has {}; build each with that name and run `docker save IMAGE | kontiki \
+             image import -`, or set `pull_policy: missing` to pull it",
+            missing.join(", ")
+        );
+        if attempts == 1 {
+            output::note(format_args!("Waiting for a node to report {}", missing.join(", ")));
+        }
+        requests::back_off(&mut attempts).await;
+        let nodes = match stack.session.list(&Target::all(&ResourceType::builtin(&NODES), "")).await {
+            Err(error) if has_code(&error, 403) => {
+                stack::warn(format!("cannot list the nodes, which must have {}", missing.join(", ")));
+                break;
+            }
+            nodes => nodes?.items,
+        };
+        for images in nodes.iter().map(|node| items(&node.value["status"]["images"])) {
+            let names: Vec<&str> = images.iter().flat_map(|image| items(&image["names"])).map(text).map(short_name).collect();
+            missing.retain(|image| images.len() < LISTED_IMAGES_MAX && !names.contains(&short_name(image)));
+        }
+    }
+    Ok(())
+}
+
+fn short_name(image: &str) -> &str {
+    image.trim_start_matches("docker.io/").trim_start_matches("library/").trim_end_matches(":latest")
+}

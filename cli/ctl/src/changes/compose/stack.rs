@@ -1,0 +1,131 @@
+//! A project's objects in the cluster: listing, applying and deleting them.
+
+use std::{fmt::Display, time::Duration};
+
+use anyhow::{Context, Result};
+use kontiki_api::resources::{
+    self, CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, ResourceKey, SECRETS, SERVICES,
+};
+use kontiki_compose::{PROJECT_LABEL, SERVICE_LABEL, object_name};
+use kontiki_proto::api::{self, Outcome};
+use serde_json::Value;
+
+use crate::{
+    Connection,
+    changes::requests,
+    discovery::ResourceType,
+    dry_run::DryRun,
+    error,
+    object::{Object, items},
+    output,
+    session::Session,
+    targets::Target,
+};
+
+pub const MANAGER: &str = "kontiki-compose";
+pub const WORKLOADS: &[ResourceKey] = &[DEPLOYMENTS, DAEMON_SETS, JOBS];
+/// The other resources that belong to a service.
+pub const PARTS: &[ResourceKey] = &[SERVICES, CONFIG_MAPS, SECRETS];
+const DELETE_TIMEOUT: Duration = Duration::from_secs(300);
+
+pub struct Stack {
+    /// In the project's namespace.
+    pub session: Session,
+    pub name: String,
+}
+
+/// Pairs an object of a plan with its resource.
+pub fn object(value: &Value) -> Result<Object> {
+    let key = resources::ALL.iter().find(|key| value["kind"] == key.kind).context("unknown kind")?;
+    Ok(Object::new(&ResourceType::builtin(key), value.clone()))
+}
+
+pub fn warn(message: impl Display) {
+    output::note(format_args!("Warning: {message}"));
+}
+
+/// A closed standard output must not stop a command between two changes.
+pub fn report(object: &Object, operation: &str) {
+    drop(output::line(format_args!("{} {operation}", object.reference())));
+}
+
+impl Stack {
+    pub fn new(connection: &Connection, namespace: String, name: String) -> Result<Self> {
+        Ok(Self { session: Session::new(&Connection { namespace: Some(namespace), ..connection.clone() })?, name })
+    }
+
+    /// Whether the context is one that `kontiki up` wrote.
+    pub fn is_local(&self) -> bool {
+        self.session.client.context().starts_with("kontiki-") && self.session.client.server().starts_with("https://127.")
+    }
+
+    /// Selects the given services, or the whole project.
+    pub fn selector(&self, services: &[String]) -> String {
+        let project = format!("{PROJECT_LABEL}={}", self.name);
+        if services.is_empty() { project } else { format!("{project},{SERVICE_LABEL} in ({})", object_name(&services.join(","))) }
+    }
+
+    /// The objects that `up` applied. Others can have the label too: `kontiki expose` copies it.
+    pub async fn list(&self, keys: &[ResourceKey]) -> Result<Vec<Object>> {
+        let mut objects = Vec::new();
+        for key in keys {
+            let all = Target::all(&ResourceType::builtin(key), &self.session.namespace);
+            objects.extend(self.session.list(&Target { label_selector: self.selector(&[]), ..all }).await?.items);
+        }
+        objects
+            .retain(|object| items(&object.value["metadata"]["managedFields"]).iter().any(|entry| entry["manager"] == MANAGER));
+        Ok(objects)
+    }
+
+    /// Applies on the server, because the last-applied annotation could not hold a large file. Returns the stored objects.
+    pub async fn apply(&self, objects: &[Object], dry_run: DryRun) -> Result<Vec<Object>> {
+        let responses = requests::apply_many(&self.session, &Vec::from_iter(objects), &dry_run.options(MANAGER), true).await;
+        let mut stored = Vec::new();
+        for (object, response) in objects.iter().zip(responses) {
+            let response = response.with_context(|| object.reference())?;
+            match response.outcome() {
+                _ if dry_run != DryRun::None => {}
+                Outcome::Created => report(object, "created"),
+                Outcome::Unchanged => report(object, "unchanged"),
+                _ => report(object, "configured"),
+            }
+            stored.push(requests::decode(object, &response)?);
+        }
+        Ok(stored)
+    }
+
+    /// Returns once the objects and their pods are gone, so that a later `up` starts no second writer of a volume.
+    pub async fn delete(&self, objects: &[Object]) -> Result<()> {
+        for object in objects {
+            let policy = if WORKLOADS.iter().any(|key| key.kind == object.resource.kind) { "Foreground" } else { "Background" };
+            let options =
+                api::DeleteOptions { uid: object.uid().to_owned(), propagation_policy: policy.to_owned(), ..Default::default() };
+            if let Err(error) = requests::delete(&self.session, object, options).await
+                && !error::is_not_found(&error)
+            {
+                return Err(error);
+            }
+        }
+        for object in objects {
+            let gone = tokio::time::timeout(DELETE_TIMEOUT, Box::pin(requests::wait_until_gone(&self.session, object))).await;
+            gone.with_context(|| format!("{} is still being deleted; see `kontiki status`", object.reference()))??;
+            report(object, "deleted");
+        }
+        Ok(())
+    }
+
+    pub async fn down(&self, with_volumes: bool) -> Result<()> {
+        let (workloads, parts) = (self.list(WORKLOADS).await?, self.list(PARTS).await?);
+        let claims = self.list(&[PERSISTENT_VOLUME_CLAIMS]).await?;
+        if workloads.is_empty() && parts.is_empty() && claims.is_empty() {
+            output::no_resources(&self.session.namespace);
+        }
+        self.delete(&workloads).await?;
+        self.delete(&parts).await?;
+        if with_volumes {
+            return self.delete(&claims).await;
+        }
+        claims.iter().for_each(|claim| report(claim, "kept; --volumes deletes it"));
+        Ok(())
+    }
+}
