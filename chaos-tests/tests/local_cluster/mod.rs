@@ -3,6 +3,7 @@
 mod autoscaling;
 mod cluster_dns;
 mod cni;
+mod compose;
 mod configuration;
 mod containerd;
 mod dashboard;
@@ -25,6 +26,7 @@ const SUITES: &[(&str, &[(&str, Test)])] = &[
     ("autoscaling", autoscaling::TESTS),
     ("cluster_dns", cluster_dns::TESTS),
     ("cni", cni::TESTS),
+    ("compose", compose::TESTS),
     ("configuration", configuration::TESTS),
     ("containerd", containerd::TESTS),
     ("dashboard", dashboard::TESTS),
