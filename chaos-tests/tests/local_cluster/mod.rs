@@ -16,6 +16,7 @@ mod membership;
 mod node_root;
 mod processes;
 mod registries;
+mod routing;
 mod sandbox_teardown;
 mod vertical_autoscaler;
 mod workloads;
@@ -39,6 +40,7 @@ const SUITES: &[(&str, &[(&str, Test)])] = &[
     ("node_root", node_root::TESTS),
     ("processes", processes::TESTS),
     ("registries", registries::TESTS),
+    ("routing", routing::TESTS),
     ("sandbox_teardown", sandbox_teardown::TESTS),
     ("vertical_autoscaler", vertical_autoscaler::TESTS),
     ("workloads", workloads::TESTS),
