@@ -13,5 +13,5 @@ pub use self::{
     diagnosis::diagnose,
     host::{ObservedNode, Process, Processes},
     observe::{ApiState, Observed, Target, observe, report, sample},
-    report::{Problem, Ready, Report, Verdict},
+    report::{Problem, Ready, Reference, Report, Verdict},
 };

@@ -61,6 +61,23 @@ pub struct Problem {
     pub message: String,
     /// The suggested fix, with commands in backticks.
     pub remedy: String,
+    /// Empty for a problem of the cluster as a whole.
+    pub objects: Vec<Reference>,
+}
+
+/// An object that a problem is about.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub struct Reference {
+    /// The plural, such as `pods`.
+    pub resource: &'static str,
+    /// `NAMESPACE/NAME`, or the name of a cluster-scoped object.
+    pub key: String,
+}
+
+impl Problem {
+    pub(super) fn about(&mut self, resource: &'static str, keys: impl IntoIterator<Item = impl Into<String>>) {
+        self.objects.extend(keys.into_iter().map(|key| Reference { resource, key: key.into() }));
+    }
 }
 
 impl fmt::Display for Problem {

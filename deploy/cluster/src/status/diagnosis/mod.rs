@@ -56,8 +56,8 @@ pub fn diagnose(observed: &Observed, now: Timestamp) -> Report {
 }
 
 impl Diagnosis<'_> {
-    fn add(&mut self, kind: &'static str, message: impl Into<String>, remedy: impl Into<String>) {
-        self.problems.push(Problem { kind, message: message.into(), remedy: remedy.into() });
+    fn add(&mut self, kind: &'static str, message: impl Into<String>, remedy: impl Into<String>) -> &mut Problem {
+        self.problems.push_mut(Problem { kind, message: message.into(), remedy: remedy.into(), objects: Vec::new() })
     }
 
     /// A command that shows a machine's log.

@@ -7,7 +7,7 @@ use kontiki_controllers::node_lifecycle::OUT_OF_SERVICE;
 use kontiki_node::agent::{JOINED_ANNOTATION, conditions};
 
 use super::{Diagnosis, Object, abbreviate};
-use crate::install::AGENT_DATA_DIR;
+use crate::{install::AGENT_DATA_DIR, status::Reference};
 
 /// A certificate this close to expiry indicates failing renewals, because certificates are renewed when a third of their lifetime
 /// is left.
@@ -67,7 +67,8 @@ impl<'a> Diagnosis<'a> {
                 }
             }
             for (message, names) in by_message {
-                self.add(kind, format!("{}: {description}: {message}", abbreviate(&names)), remedy.replace("NODE", names[0]));
+                self.add(kind, format!("{}: {description}: {message}", abbreviate(&names)), remedy.replace("NODE", names[0]))
+                    .about("nodes", names);
             }
         }
         for name in nodes.iter().filter(|node| has_taint(node, OUT_OF_SERVICE)).map(|node| &node.metadata.name) {
@@ -75,10 +76,11 @@ impl<'a> Diagnosis<'a> {
                 "NodeOutOfService",
                 format!("{name} is running but marked out of service"),
                 format!("`kontiki node out-of-service {name} --undo`"),
-            );
+            )
+            .about("nodes", [name]);
         }
         for name in nodes.iter().filter(|node| node.spec.unschedulable).map(|node| &node.metadata.name) {
-            self.add("NodeCordoned", format!("{name} is cordoned"), format!("`kontiki uncordon {name}`"));
+            self.add("NodeCordoned", format!("{name} is cordoned"), format!("`kontiki uncordon {name}`")).about("nodes", [name]);
         }
     }
 
@@ -101,7 +103,7 @@ impl<'a> Diagnosis<'a> {
         let stuck: Vec<String> = stateful.into_iter().chain(others).map(Object::key).collect();
         let pods = if stuck.is_empty() { String::new() } else { format!(", and pods are stuck on it ({})", abbreviate(&stuck)) };
         self.down.insert(name);
-        self.add(kind, format!("{message}{pods}"), remedy);
+        self.add(kind, format!("{message}{pods}"), remedy).about("nodes", [name]);
     }
 
     /// The remedy for an unresponsive machine. `removal` is the subcommand that permanently removes the machine from a non-local
@@ -161,7 +163,8 @@ impl<'a> Diagnosis<'a> {
             let (cause, remedy) = text.rsplit_once("; ").unwrap_or((text, DRAIN));
             let place = if cause.starts_with("between ") { String::new() } else { format!(" on {}", abbreviate(&names)) };
             let message = format!("the pod network fails{place}: {cause}");
-            super::Problem { kind: conditions::POD_NETWORK, message, remedy: remedy.replace("NODE", names[0]) }
+            let objects = names.iter().map(|&name| Reference { resource: "nodes", key: name.to_owned() }).collect();
+            super::Problem { kind: conditions::POD_NETWORK, message, remedy: remedy.replace("NODE", names[0]), objects }
         };
         self.add_first(by_message.into_iter().map(problem).collect(), "nodes -o yaml");
     }
@@ -189,7 +192,8 @@ impl<'a> Diagnosis<'a> {
             } else {
                 "`kontiki backup list`, which shows the backups to move elsewhere".to_owned()
             };
-            self.add(conditions::DISK, format!("{name}: {message}"), format!("free space there, for example with {hint}"));
+            self.add(conditions::DISK, format!("{name}: {message}"), format!("free space there, for example with {hint}"))
+                .about("nodes", [name]);
         }
     }
 
@@ -212,7 +216,8 @@ impl<'a> Diagnosis<'a> {
                 conditions::RENEWAL,
                 format!("{name} cannot renew its certificate, because the cluster has no record of it"),
                 remedy,
-            );
+            )
+            .about("nodes", [*name]);
         }
         let expiries = || records.iter().filter_map(|record| Some((&record.name, record.expires?)));
         // If the cluster uses short certificate lifetimes, every certificate is close to expiry, so report only expired
@@ -222,7 +227,8 @@ impl<'a> Diagnosis<'a> {
         for (name, expires) in expiries().filter(|(_, expires)| expires.duration_since(now) < margin) {
             if !nodes.iter().any(|node| node.metadata.name == *name && node.condition(conditions::RENEWAL, "True").is_some()) {
                 let message = format!("{name} has not renewed its certificate, which is valid until {expires:.0}");
-                self.add(conditions::RENEWAL, message, format!("run `kontiki cert rotate`, or see {}", self.log_command(name)));
+                self.add(conditions::RENEWAL, message, format!("run `kontiki cert rotate`, or see {}", self.log_command(name)))
+                    .about("nodes", [name]);
             }
         }
         unrecorded

@@ -87,7 +87,7 @@ impl<'a> Diagnosis<'a> {
                 self.add_down("ServerDown", name, &format!("{name} is running but not ready"), self.revive(name, ""));
             } else if self.observed.members.is_empty() {
                 let remedy = format!("restore the cluster's pki/encryption.yaml, then run {up}");
-                self.add("Server", format!("{name} cannot decrypt its Secrets"), remedy);
+                self.add("Server", format!("{name} cannot decrypt its Secrets"), remedy).about("nodes", [name]);
             }
         }
     }
@@ -106,13 +106,14 @@ impl<'a> Diagnosis<'a> {
         for problem in status.problems.iter().filter(|_| has_quorum && status.leader.is_some()) {
             let fallback = format!("see {log}");
             let (message, remedy) = problem.rsplit_once("; ").unwrap_or((problem, &fallback));
-            self.add("Server", format!("server {name}: {message}"), remedy);
+            self.add("Server", format!("server {name}: {message}"), remedy).about("nodes", [name]);
         }
         let behind = match members::lag(member, all) {
             _ if has_quorum && status.leader.is_none() => "has no contact with the leader".to_owned(),
             Some(lag) if lag > LAG_MAX => format!("is {lag} revisions behind the leader"),
             _ => return,
         };
-        self.add("ServerBehind", format!("server {name} {behind}"), format!("check its disk, its network and {log}"));
+        self.add("ServerBehind", format!("server {name} {behind}"), format!("check its disk, its network and {log}"))
+            .about("nodes", [name]);
     }
 }

@@ -6,7 +6,9 @@ use jiff::Timestamp;
 use kontiki_api::node_volume::LOST_CONDITION;
 
 use super::{Diagnosis, NAMES_MAX, Object};
-use crate::status::{Problem, objects::Objects};
+use crate::status::{Problem, Reference, objects::Objects};
+
+const CLAIMS: &str = "persistentvolumeclaims";
 
 impl<'a> Diagnosis<'a> {
     pub(super) fn check_workloads(&mut self, now: Timestamp) {
@@ -33,7 +35,8 @@ impl<'a> Diagnosis<'a> {
         let rest = problems.split_off(NAMES_MAX.min(problems.len()));
         self.problems.extend(problems);
         if let Some(next) = rest.first() {
-            self.add(next.kind, format!("and {} more", rest.len()), format!("see `kontiki get {resource} -A`"));
+            let summary = self.add(next.kind, format!("and {} more", rest.len()), format!("see `kontiki get {resource} -A`"));
+            summary.objects.extend(rest.into_iter().flat_map(|problem| problem.objects));
         }
     }
 
@@ -49,6 +52,7 @@ impl<'a> Diagnosis<'a> {
                 Some(condition) => condition.message.clone(),
                 None => continue,
             };
+            let (resource, key) = claim.map_or(("persistentvolumes", volume.name.clone()), |claim| (CLAIMS, claim.key()));
             let (message, command) = match claim {
                 Some(claim) => (format!("claim {} has lost its data: {cause}", claim.key()), self.discard_commands(claim)),
                 None => (cause, format!("`kontiki delete pv {}`", volume.name)),
@@ -57,7 +61,8 @@ impl<'a> Diagnosis<'a> {
                 LOST_CONDITION,
                 message,
                 format!("bring back the node and the volume's directory, or give the data up with {command}"),
-            );
+            )
+            .about(resource, [key]);
             lost.extend(claim);
         }
         for claim in objects.claims.iter().filter(|claim| claim.status.phase == "Lost") {
@@ -66,7 +71,8 @@ impl<'a> Diagnosis<'a> {
                 LOST_CONDITION,
                 message,
                 format!("create it again, or give the data up with {}", self.discard_commands(claim)),
-            );
+            )
+            .about(CLAIMS, [claim.key()]);
             lost.push(claim);
         }
         lost
@@ -87,15 +93,16 @@ impl<'a> Diagnosis<'a> {
 
 fn pod_problem(pod: &Object, nodes: &BTreeSet<&String>, now: Timestamp) -> Option<Problem> {
     let node = &pod.spec.node_name;
+    let objects = || vec![Reference { resource: "pods", key: pod.key() }];
     if !node.is_empty() && !nodes.contains(node) && !pod.has_terminated() {
         let message = format!("pod {} is stuck on node {node}, which is gone", pod.key());
         let remedy = format!("wait a minute, or run `kontiki delete pod {} --force`", pod.arguments());
-        return Some(Problem { kind: "PodStuck", message, remedy });
+        return Some(Problem { kind: "PodStuck", message, remedy, objects: objects() });
     }
     let (cause, arguments) = (pod.pod_failure(now)?, pod.arguments());
     let cleanup = if pod.has_terminated() { format!(", and `kontiki delete pod {arguments}` removes it") } else { String::new() };
     let remedy = format!("`kontiki describe pod {arguments}` shows its events{cleanup}");
-    Some(Problem { kind: "PodFailing", message: format!("pod {}: {cause}", pod.key()), remedy })
+    Some(Problem { kind: "PodFailing", message: format!("pod {}: {cause}", pod.key()), remedy, objects: objects() })
 }
 
 /// Reports a failed Job, unless a newer Job of the same controller has completed. A CronJob keeps its last failed Job even after
@@ -111,5 +118,6 @@ fn job_problem(job: &Object, all: &[Object]) -> Option<Problem> {
         kind: "JobFailed",
         message: format!("job {} failed: {}", job.key(), failed.message),
         remedy: format!("`kontiki describe job {0}` shows its events, and `kontiki delete job {0}` removes it", job.arguments()),
+        objects: vec![Reference { resource: "jobs", key: job.key() }],
     })
 }
