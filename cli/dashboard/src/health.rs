@@ -19,7 +19,7 @@ pub async fn members(cluster: &Cluster) -> Result<Value> {
     Ok(json!({ "term": term, "members": rows }))
 }
 
-/// The problems, each with its remedy, and for a local cluster the state of each node's processes.
+/// The problems, each with its remedy, and for a local cluster the state of each node's processes and the ingress ports.
 pub async fn status(cluster: &Cluster) -> Result<Value> {
     let report = match cluster.local.clone() {
         Some(local) => spawn_blocking(move || kontiki_local::status::report(&local.name)).await??,
@@ -30,5 +30,7 @@ pub async fn status(cluster: &Cluster) -> Result<Value> {
                 .await?
         }
     };
-    Ok(json!({ "problems": report.problems.iter().map(Problem::to_string).collect::<Vec<_>>(), "processes": report.processes }))
+    let problem = |one: &Problem| json!({ "kind": one.kind, "text": one.to_string(), "objects": one.objects });
+    let problems: Vec<_> = report.problems.iter().map(problem).collect();
+    Ok(json!({ "problems": problems, "processes": report.processes, "ingressPorts": report.ingress_ports }))
 }

@@ -13,6 +13,7 @@ import { NodePage } from "./pages/node";
 import { Overview } from "./pages/overview";
 import { PodPage } from "./pages/pod";
 import { ResourceIndex, ResourceList, ResourcePage } from "./pages/resources";
+import { Routes } from "./pages/routes";
 import { ServiceList, ServicePage } from "./pages/services";
 import { WorkloadPage } from "./pages/workload";
 import { KINDS, PodList, WorkloadList } from "./pages/workloads";
@@ -26,6 +27,7 @@ const NAVIGATION = {
   Workloads: [...KINDS.map(({ resource }) => resource), "pods"],
   Autoscalers: ["autoscalers"],
   Services: ["services"],
+  Routes: ["routes"],
   Resources: ["resources"],
 };
 
@@ -62,6 +64,8 @@ function Page({ segments: [first, ...rest] }: { segments: string[] }) {
       return <Autoscalers />;
     case "services":
       return object ? <ServicePage {...object} /> : <ServiceList />;
+    case "routes":
+      return <Routes />;
     case "resources":
       return resourcePage(rest);
     default:

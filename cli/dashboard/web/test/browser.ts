@@ -67,6 +67,9 @@ async function rollsOutAndFollowsALog(page: Page) {
   const pod = await page.getByRole("heading", { level: 1 }).innerText();
   kubectl(["exec", pod, "--", "sh", "-c", "echo written later >>/tmp/log; touch /tmp/ready"]);
   await sees(section(page, "Logs"), "written later");
+  await page.getByRole("searchbox").fill("ALERT(2");
+  await sees(page, "1 matching line");
+  assert.equal(await page.locator(".log").textContent(), `${MARKUP}\n`);
 
   // The address has no token, and works as a bookmark.
   await open(page, "/deployments/default/web");
@@ -94,7 +97,55 @@ async function hidesSecrets(page: Page) {
   await sees(page, "password: (hidden)");
   assert.ok(!(await page.content()).includes(data.password));
   await page.getByRole("button", { name: "Show values" }).click();
-  await sees(page, `password: ${data.password}`);
+  await sees(page, "password: swordfish");
+}
+
+const cells = (page: Page, column: number) => page.locator(`tbody td:nth-child(${column})`).allInnerTexts();
+
+async function sortsEvents(page: Page) {
+  const items = Object.entries({ a: 9, b: 20, c: 1 }).map(([name, count]) => ({
+    apiVersion: "v1",
+    kind: "Event",
+    metadata: { name },
+    involvedObject: { kind: "Pod", namespace: "default", name },
+    reason: "Sorted",
+    count,
+    lastTimestamp: new Date(Date.now() - count * 60_000).toISOString(),
+  }));
+  kubectl(["create", "--validate=false", "-f", "-"], { apiVersion: "v1", kind: "List", items });
+  await open(page, "/resources/core/v1/events?q=sorted");
+  await sees(page, /^3 objects/);
+  assert.deepEqual(await cells(page, 6), ["1", "9", "20"]);
+  for (const title of ["Count", "Last seen"]) {
+    await page.getByRole("button", { name: title }).dblclick();
+    await page.locator("th[aria-sort=descending]", { hasText: title }).waitFor();
+    assert.deepEqual(await cells(page, 6), ["20", "9", "1"]);
+  }
+  assert.equal(await page.locator(".table").evaluate((table) => table.scrollWidth - table.clientWidth), 0);
+}
+
+async function linksRoutes(page: Page) {
+  kubectl(["create", "ingress", "shop", "--class=kontiki", "--rule=shop.localhost/cart*=web:80", "--rule=*.localhost/=web:80"]);
+  await page.getByRole("link", { name: "Routes" }).click();
+  await sees(section(page, "Routes"), "Accepted");
+  assert.deepEqual(await cells(page, 1), ["http://shop.localhost/cart", "*.localhost/"]);
+  assert.equal(await page.locator("tbody a[target]").getAttribute("href"), "http://shop.localhost/cart");
+  kubectl(["delete", "ingress", "shop"]);
+  await sees(page, "No routes.");
+}
+
+async function blamesOnlyTheIsolatedServer(page: Page) {
+  await open(page, "/");
+  const servers = section(page, "Servers");
+  // One of them serves the dashboard, and sees the two others as unreachable.
+  for (const name of ["server-1", "server-2", "server-3"]) {
+    await servers.getByText("follower").nth(1).waitFor();
+    await page.reload();
+    await confirm(servers.getByRole("article", { name }), "Isolate");
+    await sees(section(page, "Timeline"), `Server ${name} is unreachable`);
+    assert.doesNotMatch(await section(page, "Timeline").innerText(), new RegExp(`Server (?!${name})\\S+ is unreachable`));
+    await confirm(servers.getByRole("article", { name }), "Rejoin");
+  }
 }
 
 /** Sends a request on a socket of its own, and returns the code of its failure. */
@@ -122,9 +173,10 @@ async function isNoProxy(page: Page) {
 }
 
 async function keepsTheUsersRights(page: Page) {
-  await page.goto(`${limitedUrl}#/pods`);
+  await page.goto(limitedUrl);
   await page.getByRole("link", { name: /^web-/ }).first().waitFor();
-  await page.getByRole("link", { name: "Deployments" }).click();
+  assert.equal(await page.getByText("Forbidden").count(), 0);
+  await page.getByRole("link", { name: "Workloads" }).click();
   await sees(section(page, "Deployments"), "deployments.apps is forbidden");
   assert.equal(await failureOf(page, { type: "action", action: { verb: "cordon", node: "server-1" } }), 502);
   assert.equal(await failureOf(page, { type: "fault", node: "agent-1", fault: "kill" }), 502);
@@ -156,12 +208,14 @@ async function survivesTheLeader(page: Page) {
   await sees(section(page, "Nodes"), "Cordoned");
   await sees(section(page, "Problems"), "kontiki uncordon agent-1");
   await sees(page.locator(".top"), "Live");
+  await section(page, "Problems").getByRole("link", { name: "agent-1" }).first().click();
+  await sees(page.locator(".heading"), "Cordoned");
 }
 
 async function main() {
   const executablePath = process.env.CHROMIUM ?? execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"], timeout: DEADLINE });
-  const context = await browser.newContext();
+  const context = await browser.newContext({ viewport: { width: 1366, height: 768 } });
   context.setDefaultTimeout(DEADLINE);
   const errors: string[] = [];
   // Violations of the content security policy are console errors.
@@ -175,8 +229,11 @@ async function main() {
       rollsOutAndFollowsALog,
       scalesAndUndoes,
       hidesSecrets,
+      sortsEvents,
+      linksRoutes,
       isNoProxy,
       survivesTheLeader,
+      blamesOnlyTheIsolatedServer,
       keepsTheUsersRights,
     ]) {
       console.log(`${Math.round(process.uptime())} s: ${step.name}`);

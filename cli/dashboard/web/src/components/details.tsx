@@ -19,7 +19,28 @@ const subject: Column<Event> = {
   cell: ({ involvedObject }) => `${involvedObject.kind} ${involvedObject.name}`,
 };
 
-/** The newest events first. */
+/** Most timestamps have whole seconds. Within a second, resource versions give the order. */
+export function newestFirst(events: Event[]): Event[] {
+  const second = (event: Event) => Math.floor(Date.parse(lastSeen(event)) / 1000);
+  const version = ({ metadata }: Event) => Number(metadata.resourceVersion);
+  return events.toSorted((one, other) => second(other) - second(one) || version(other) - version(one));
+}
+
+/** `subjects` are the columns that identify each event's object. */
+export function eventColumns(...subjects: Column<Event>[]): Column<Event>[] {
+  return [
+    { title: "Last seen", width: 1.3, cell: (event) => <Age of={lastSeen(event)} /> },
+    {
+      title: "Reason",
+      width: 3.2,
+      cell: ({ reason = "", type }) => <Badge state={{ label: reason, tone: type === "Warning" ? "bad" : "idle" }} />,
+    },
+    ...subjects,
+    { title: "Message", width: 7, cell: ({ message }) => message },
+    { title: "Count", width: 1, cell: ({ count, series }) => series?.count ?? count ?? 1 },
+  ];
+}
+
 export function EventTable({
   events,
   withObject,
@@ -29,19 +50,8 @@ export function EventTable({
   withObject?: boolean;
   empty?: string;
 }) {
-  const newest = events.toSorted((one, other) => Date.parse(lastSeen(other)) - Date.parse(lastSeen(one))).slice(0, EVENTS_MAX);
-  const columns: Column<Event>[] = [
-    { title: "Last seen", cell: (event) => <Age of={lastSeen(event)} /> },
-    {
-      title: "Reason",
-      width: 3.2,
-      cell: ({ reason = "", type }) => <Badge state={{ label: reason, tone: type === "Warning" ? "bad" : "idle" }} />,
-    },
-    ...(withObject ? [subject] : []),
-    { title: "Message", width: 7, cell: ({ message }) => message },
-    { title: "Count", width: 0.8, cell: ({ count, series }) => series?.count ?? count ?? 1 },
-  ];
-  return <Table wrap columns={columns} rows={newest} rowKey={keyOf} empty={empty} />;
+  const columns = withObject ? eventColumns(subject) : eventColumns();
+  return <Table wrap columns={columns} rows={newestFirst(events).slice(0, EVENTS_MAX)} rowKey={keyOf} empty={empty} />;
 }
 
 export function Events({ kind, of: { metadata } }: { kind: string; of: ApiObject }) {

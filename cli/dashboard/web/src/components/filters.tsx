@@ -1,18 +1,20 @@
 // The namespace selector and the search field of lists.
 
-import { CORE, useInfo } from "../api/cluster";
+import { CORE, useInfo, useIsConfined } from "../api/cluster";
 import type { ApiObject } from "../api/types";
 import { useWatch } from "../api/watch";
 import { useParameter } from "../router";
 
 const useNamespaces = () => useWatch<ApiObject>(`${CORE}/namespaces`);
 
-/** The selected namespace, or "" for all. A user who may not list namespaces starts in the context's. */
+/** The selected namespace, or "" for all. A restricted user starts in the context's, or else in its ServiceAccount's. */
 export function useNamespace(): string {
   const [chosen] = useParameter("namespace");
-  const isForbidden = useNamespaces().failure?.code === 403;
-  const fallback = useInfo().data?.namespace ?? "";
-  return chosen || (isForbidden ? fallback : "");
+  const { failure } = useNamespaces();
+  const isRestricted = useIsConfined() || failure?.code === 403;
+  const configured = useInfo().data?.namespace ?? "";
+  const own = configured === "default" && failure?.message.match(/User "system:serviceaccount:([^:]+):/)?.[1];
+  return chosen || (isRestricted ? own || configured : "");
 }
 
 export function NamespaceSelect() {

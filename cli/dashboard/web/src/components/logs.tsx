@@ -6,9 +6,11 @@ import type { Remote } from "../api/remote";
 import { asFailure, streamLines } from "../api/socket";
 import type { Pod } from "../api/types";
 import { apiPath } from "../api/watch";
+import { count } from "../model/format";
 import { useParameter } from "../router";
 import { backoff } from "../store";
 import { FailureNotice, Section } from "./basics";
+import { Search } from "./filters";
 
 const LINES_MAX = 2000;
 const LINE_LENGTH_MAX = 4000;
@@ -51,8 +53,20 @@ function useLog(path: string, isLive: boolean, instance = ""): Remote<string> {
   return log;
 }
 
+/** The lines that contain `query` in any case, each with its first match marked. */
+function matchingLines(text: string, query: string) {
+  const pattern = new RegExp(query.replace(/\W/g, "\\$&"), "i");
+  return text.split("\n").flatMap((line) => {
+    const start = line.search(pattern);
+    const end = start + query.length;
+    return start < 0 ? [] : [[line.slice(0, start), <mark key="match">{line.slice(start, end)}</mark>, `${line.slice(end)}\n`]];
+  });
+}
+
 function Log({ path, isLive, instance }: { path: string; isLive: boolean; instance?: string }) {
   const { data, failure } = useLog(path, isLive, instance);
+  const [query] = useParameter("q");
+  const matches = data && query ? matchingLines(data, query) : undefined;
   const element = useRef<HTMLPreElement>(null);
   const isAtEnd = useRef(true);
   useLayoutEffect(() => {
@@ -65,9 +79,10 @@ function Log({ path, isLive, instance }: { path: string; isLive: boolean; instan
   return (
     <>
       {failure && <FailureNotice failure={failure} />}
+      {matches && <p class="muted">{count(matches.length, "matching line")}</p>}
       {data ? (
         <pre class="log" ref={element} onScroll={onScroll}>
-          {data}
+          {matches ?? data}
         </pre>
       ) : (
         !failure && <p class="empty">{data === undefined ? "Loading…" : "The log is empty."}</p>
@@ -98,6 +113,7 @@ export function Logs({ pod: { metadata, spec, status } }: { pod: Pod }) {
           <input type="checkbox" checked={previous !== ""} onChange={() => setPrevious(previous ? "" : "true")} /> Before the last
           restart
         </label>
+        <Search />
       </div>
       <Log key={path} path={path} isLive={isLive} instance={current?.containerID} />
     </Section>

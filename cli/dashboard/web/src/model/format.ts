@@ -9,6 +9,15 @@ export function quantity(text = "0"): number {
   return Number(digits) * (factor ?? 0) || 0;
 }
 
+const SECONDS: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_400, y: 31_536_000 };
+
+/** The value of a number, a size or a duration such as `2m30s`. */
+export function magnitude(text: string): number | undefined {
+  if (/^-?\d+(\.\d+)?([kKMGTPE]i?)?$/.test(text)) return quantity(text);
+  if (!/^(\d+[smhdy])+$/.test(text)) return undefined;
+  return [...text.matchAll(/(\d+)(\D)/g)].reduce((sum, [, digits, unit = ""]) => sum + Number(digits) * (SECONDS[unit] ?? 0), 0);
+}
+
 const round = (value: number) => Number(value.toPrecision(value < 1000 ? 3 : 4));
 
 export function cores(value: number): string {

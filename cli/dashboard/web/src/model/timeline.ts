@@ -35,11 +35,11 @@ export function record(text: string, tone: Entry["tone"]) {
 type Facts = Map<string, [text: string, tone: Tone]>;
 
 /** Records each fact whose text differs from the store's previous value, and each that disappears. */
-function track<T>(store: Store<Remote<T>>, describe: (data: T) => Facts, isEnabled = () => true) {
+function track<T>(store: Store<Remote<T>>, describe: (data: T, known?: Facts) => Facts, isEnabled = () => true) {
   let known: Facts | undefined;
   const update = () => {
     if (!store.value.data) return;
-    const facts = describe(store.value.data);
+    const facts = describe(store.value.data, known);
     if (known && isEnabled()) {
       for (const [subject, [text, tone]] of facts) if (known.get(subject)?.[0] !== text) record(`${subject} ${text}`, tone);
       for (const subject of known.keys()) if (!facts.has(subject)) record(`${subject} removed`, "idle");
@@ -50,7 +50,15 @@ function track<T>(store: Store<Remote<T>>, describe: (data: T) => Facts, isEnabl
   store.subscribe(update);
 }
 
-function memberFacts({ members, term }: Group): Facts {
+function memberFacts({ members, term }: Group, known?: Facts): Facts {
+  const voters = members.filter(({ state }) => state !== "joining");
+  const reached = voters.filter(({ state }) => state !== "unreachable");
+  if (reached.length * 2 <= voters.length) {
+    // The responding server may be the isolated one, so the state of those that it does not reach is unknown.
+    const facts: Facts = new Map(known);
+    for (const { name } of reached) facts.set(`Server ${name}`, ["cannot reach a majority of the servers", "bad"]);
+    return facts;
+  }
   const texts = {
     leader: [`is the leader${term ? ` in term ${term}` : ""}`, "good"],
     follower: ["is a follower", "good"],

@@ -1,7 +1,7 @@
 // The horizontal, vertical and cluster autoscalers, with their decisions over time.
 
 import { useRef } from "preact/hooks";
-import { CORE } from "../api/cluster";
+import { CORE, useIsConfined } from "../api/cluster";
 import type { Remote } from "../api/remote";
 import type { Amounts, ApiObject, Condition, Event } from "../api/types";
 import { apiPath, keyOf, useWatch } from "../api/watch";
@@ -132,6 +132,7 @@ export function Autoscalers() {
   const events = useWatch<Event>(apiPath(CORE, "events", namespace), {
     fieldSelector: "involvedObject.kind=HorizontalPodAutoscaler",
   });
+  const isConfined = useIsConfined();
   const found = search(horizontal.data ?? [], query);
   return (
     <>
@@ -160,9 +161,11 @@ export function Autoscalers() {
           </Loaded>
         </Section>
       )}
-      <Section title="Cluster autoscaler">
-        <Decisions source="cluster-autoscaler" />
-      </Section>
+      {!isConfined && (
+        <Section title="Cluster autoscaler">
+          <Decisions source="cluster-autoscaler" />
+        </Section>
+      )}{" "}
     </>
   );
 }

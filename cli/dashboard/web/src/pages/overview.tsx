@@ -1,18 +1,21 @@
 // The overview: problems, the Raft group, and the nodes with their pods.
 
 import { useState } from "preact/hooks";
-import { CORE, group, type Member, useDiagnosis } from "../api/cluster";
+import { CORE, group, type Member, type Problem, useDiagnosis, useIsConfined } from "../api/cluster";
 import type { Node, Pod } from "../api/types";
-import { useWatch } from "../api/watch";
+import { apiPath, useWatch } from "../api/watch";
 import { Badge, FailureNotice, Heading, Loaded, Message, Notice, Section } from "../components/basics";
+import { NamespaceSelect, useNamespace } from "../components/filters";
 import { Capacity, FaultButtons, Timeline } from "../components/nodes";
-import { nodeLink, Tiles } from "../components/pods";
+import { nodeLink, PodTable, Tiles } from "../components/pods";
 import { count } from "../model/format";
 import { nodeState, type State, type Tone } from "../model/state";
+import { link } from "../router";
 import { useStore } from "../store";
 
 const NODES_AT_FIRST = 24;
 const PROBLEMS_MAX = 10;
+const LINKS_MAX = 10;
 const TONES: Record<Member["state"], Tone> = {
   leader: "good",
   follower: "idle",
@@ -136,7 +139,60 @@ function TotalCapacity() {
   );
 }
 
+function ProblemNotice({ kind, text, objects }: Problem) {
+  const links = objects.slice(0, LINKS_MAX).map(({ resource, key }) => {
+    const segments = key.split("/");
+    if (["nodes", "pods", "jobs"].includes(resource)) return [key, link(resource, ...segments)];
+    return [key, link("resources", "core", "v1", resource, ...["-", ...segments].slice(-2))];
+  });
+  if (kind === "Autoscaler") links.push(["Autoscalers", link("autoscalers")]);
+  return (
+    <Notice tone="bad">
+      <Message text={text} />
+      {links.map(([title, href]) => (
+        <a key={href} class="subject" href={href}>
+          {title}
+        </a>
+      ))}
+    </Notice>
+  );
+}
+
+function NamespaceOverview() {
+  const namespace = useNamespace();
+  const pods = useWatch<Pod>(apiPath(CORE, "pods", namespace));
+  const hint =
+    "You may not list the pods here. Enter your namespace above; `kontiki config set-context --current -n NAME` saves it.";
+  return (
+    <>
+      <Heading kind="Namespace" title={namespace}>
+        <NamespaceSelect />
+      </Heading>
+      <Section title="Pods" note={pods.data && count(pods.data.length, "pod")}>
+        {pods.failure?.code === 403 ? (
+          <Notice tone="idle">
+            <Message text={hint} />
+          </Notice>
+        ) : (
+          <Loaded from={pods}>{(pods) => <PodTable pods={pods} />}</Loaded>
+        )}
+      </Section>
+    </>
+  );
+}
+
 export function Overview() {
+  const isConfined = useIsConfined();
+  // Without a quorum the probes take long to fail, and the members' state is needed at once.
+  const seesMembers = useStore(group()).data !== undefined;
+  return (
+    <Loaded from={{ data: seesMembers ? false : isConfined }}>
+      {(confined) => (confined ? <NamespaceOverview /> : <ClusterOverview />)}
+    </Loaded>
+  );
+}
+
+function ClusterOverview() {
   const { data, failure } = useDiagnosis();
   const problems = failure ? undefined : data?.problems;
   const state: State | undefined =
@@ -148,9 +204,7 @@ export function Overview() {
       {problems && problems.length > 0 && (
         <section aria-label="Problems" class="problems">
           {problems.slice(0, PROBLEMS_MAX).map((problem) => (
-            <Notice key={problem} tone="bad">
-              <Message text={problem} />
-            </Notice>
+            <ProblemNotice key={problem.text} {...problem} />
           ))}
           {problems.length > PROBLEMS_MAX && (
             <Notice tone="bad">

@@ -4,16 +4,16 @@ import { useState } from "preact/hooks";
 import { CORE } from "../api/cluster";
 import { poll } from "../api/remote";
 import { Failure } from "../api/socket";
-import type { Row } from "../api/types";
+import type { Event, Row } from "../api/types";
 import { apiPath, keyOf, useObject, useWatch } from "../api/watch";
 import { FailureNotice, Heading, Loaded, Section } from "../components/basics";
-import { Yaml } from "../components/details";
+import { eventColumns, newestFirst, Yaml } from "../components/details";
 import { NamespaceSelect, Search, useNamespace } from "../components/filters";
 import { ageColumn, nameColumn, namespaceColumn } from "../components/pods";
-import { type Column, Table } from "../components/table";
+import { type Column, fitted, Table } from "../components/table";
 import { count } from "../model/format";
 import { search } from "../model/state";
-import { link, useParameter } from "../router";
+import { link, objectLink, useParameter } from "../router";
 import { useStore } from "../store";
 
 const DISCOVERY_INTERVAL = 30_000;
@@ -83,6 +83,24 @@ export function ResourceIndex() {
   );
 }
 
+/** The API's table of events has neither their order nor their exact times. */
+function EventRows() {
+  const all = useWatch<Event>(apiPath(CORE, "events", useNamespace()));
+  const describe = ({ type, reason, message, involvedObject }: Event) => `${type} ${reason} ${message} ${involvedObject.kind}`;
+  const rows = newestFirst(search(all.data ?? [], useParameter("q")[0], describe));
+  const subject = (event: Event) => (
+    <a
+      href={objectLink(event, "resources", "core", "v1", "events")}
+    >{`${event.involvedObject.kind} ${event.involvedObject.name}`}</a>
+  );
+  const columns = eventColumns(namespaceColumn, { title: "Object", width: 4, cell: subject });
+  return (
+    <Section title="events" note={all.data && count(rows.length, "object")}>
+      <Loaded from={all}>{() => <Table columns={columns} rows={rows} rowKey={keyOf} empty="No events." />}</Loaded>
+    </Section>
+  );
+}
+
 function Rows({ address, kind, namespaced }: { address: ResourceAddress } & Resource) {
   const { group, version, resource } = address;
   const namespace = useNamespace();
@@ -93,12 +111,14 @@ function Rows({ address, kind, namespaced }: { address: ResourceAddress } & Reso
     if (priority || name === "Name") return [];
     // The server's age would not advance.
     if (name === "Age") return [ageColumn];
-    return [{ title: name, width: name === "Message" ? 5 : 1.5, cell: ({ cells }) => `${cells[index] ?? ""}` }];
+    return [{ title: name, cell: ({ cells }) => `${cells[index] ?? ""}` }];
   });
   const columns = [nameColumn("resources", group, version, resource), ...(namespaced ? [namespaceColumn] : []), ...served];
   return (
     <Section title={resource} note={all.data && count(rows.length, "object")}>
-      <Loaded from={all}>{() => <Table columns={columns} rows={rows} rowKey={keyOf} empty={`No ${kind} objects.`} />}</Loaded>
+      <Loaded from={all}>
+        {() => <Table columns={fitted(columns, rows)} rows={rows} rowKey={keyOf} empty={`No ${kind} objects.`} />}
+      </Loaded>
     </Section>
   );
 }
@@ -106,6 +126,7 @@ function Rows({ address, kind, namespaced }: { address: ResourceAddress } & Reso
 export function ResourceList(address: ResourceAddress) {
   const discovery = useResources(address);
   const found = discovery.data?.resources.find(({ name }) => name === address.resource);
+  const List = address.resource === "events" && ["core", "events.k8s.io"].includes(address.group) ? EventRows : Rows;
   const missing = new Failure(404, `The server has no resource ${address.resource}.`);
   return (
     <>
@@ -114,7 +135,7 @@ export function ResourceList(address: ResourceAddress) {
         <Search />
       </Heading>
       <Loaded from={discovery}>
-        {() => (found ? <Rows address={address} {...found} /> : <FailureNotice failure={missing} />)}
+        {() => (found ? <List address={address} {...found} /> : <FailureNotice failure={missing} />)}
       </Loaded>
     </>
   );

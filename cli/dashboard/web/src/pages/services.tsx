@@ -7,7 +7,7 @@ import { Badge, chips, Facts, FailureNotice, Heading, Loaded, metadataFacts, Sec
 import { Events, Yaml } from "../components/details";
 import { NamespaceSelect, Search, useNamespace } from "../components/filters";
 import { ageColumn, nameColumn, namespaceColumn, nodeLink } from "../components/pods";
-import { type Column, Table } from "../components/table";
+import { type Column, fitted, Table } from "../components/table";
 import { count } from "../model/format";
 import { type State, search } from "../model/state";
 import { link, useParameter } from "../router";
@@ -50,17 +50,16 @@ export function ServiceList() {
   const byService = Map.groupBy(slices.data ?? [], ({ metadata }) => `${metadata.namespace}/${metadata.labels?.[SERVICE_NAME]}`);
   const rows = search(services.data ?? [], query, ({ spec }) => `${spec.type} ${spec.clusterIP}`);
   const columns: Column<Service>[] = [
-    { ...nameColumn("services"), width: 2 },
+    nameColumn("services"),
     namespaceColumn,
     {
       title: "Endpoints",
-      width: 1.5,
       cell: (service) => slices.data && <Badge state={readiness(service, endpointsOf(byService.get(keyOf(service))))} />,
     },
-    { title: "Type", width: 1.3, cell: ({ spec }) => spec.type },
-    { title: "Cluster IP", width: 1.4, cell: ({ spec }) => spec.clusterIP },
-    { title: "External", width: 1.4, cell: external },
-    { title: "Ports", width: 2, cell: ports },
+    { title: "Type", cell: ({ spec }) => spec.type },
+    { title: "Cluster IP", cell: ({ spec }) => spec.clusterIP },
+    { title: "External", cell: external },
+    { title: "Ports", cell: ports },
     ageColumn,
   ];
   return (
@@ -71,7 +70,9 @@ export function ServiceList() {
       </Heading>
       {services.data && slices.failure?.isRefusal && <FailureNotice failure={slices.failure} />}
       <Section title="Services" note={services.data && count(rows.length, "Service")}>
-        <Loaded from={services}>{() => <Table columns={columns} rows={rows} rowKey={keyOf} empty="No Services." />}</Loaded>
+        <Loaded from={services}>
+          {() => <Table columns={fitted(columns, rows)} rows={rows} rowKey={keyOf} empty="No Services." />}
+        </Loaded>
       </Section>
     </>
   );
