@@ -18,6 +18,7 @@ mod processes;
 mod registries;
 mod routing;
 mod sandbox_teardown;
+mod tutorial;
 mod vertical_autoscaler;
 mod workloads;
 
@@ -42,6 +43,7 @@ const SUITES: &[(&str, &[(&str, Test)])] = &[
     ("registries", registries::TESTS),
     ("routing", routing::TESTS),
     ("sandbox_teardown", sandbox_teardown::TESTS),
+    ("tutorial", tutorial::TESTS),
     ("vertical_autoscaler", vertical_autoscaler::TESTS),
     ("workloads", workloads::TESTS),
 ];

@@ -1,0 +1,54 @@
+//! Runs the `console` blocks of docs/tutorial.md and compares their output. The images are built from its `CMD` lines.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{cluster::text, host::Host, tiny_image::TinyImage};
+use serde_json::{Value, json};
+
+pub const TESTS: &[(&str, crate::Test)] = &[("commands_print_the_documented_output", commands_print_the_documented_output)];
+
+const PAGE: &str = include_str!("../../../docs/tutorial.md");
+
+fn blocks(language: &'static str) -> impl Iterator<Item = &'static str> {
+    PAGE.split("```").filter_map(move |block| block.strip_prefix(language))
+}
+
+fn commands_print_the_documented_output(host: &Host) -> Result<()> {
+    for (tag, command) in (1..).zip(PAGE.lines().filter_map(|line| line.strip_prefix("CMD "))) {
+        let image = TinyImage::new(&json!({"Env": ["PATH=/bin"], "Cmd": serde_json::from_str::<Value>(command)?}))?;
+        host.write(&format!("hello-{tag}.tar"), image.docker_archive(&format!("hello:{tag}"))?)?;
+    }
+    host.write("hello.yaml", blocks("yaml").next().context("no manifest")?)?;
+    // Stands in for systemd-resolved, on which older versions of curl rely.
+    host.replace_file("/etc/hosts", "127.0.0.1 localhost hello.localhost\n")?;
+    let steps: Vec<&str> = blocks("console").flat_map(|block| block.split("\n$ ").skip(1)).collect();
+    ensure!(!steps.is_empty(), "no commands");
+    for step in steps {
+        let (line, expected) = step.split_once('\n').unwrap_or((step, ""));
+        let output = shell(host, line).with_context(|| format!("$ {line}"))?;
+        ensure!(fits(&Vec::from_iter(expected.lines()), &Vec::from_iter(output.lines())), "$ {line}\n{output}");
+    }
+    Ok(())
+}
+
+fn shell(host: &Host, line: &str) -> Result<String> {
+    let (kontiki, mut shell) = (host.command(&[]), Command::new("timeout"));
+    shell.args(["180", "sh", "-c", &format!("exec 2>&1; kontiki() {{ \"$0\" \"$@\"; }}; {line}")]).arg(kontiki.get_program());
+    for (name, value) in kontiki.get_envs() {
+        match value {
+            Some(value) => shell.env(name, value),
+            None => shell.env_remove(name),
+        };
+    }
+    text(&shell.current_dir(host.directory()).output()?)
+}
+
+/// `...` stands for any number of lines.
+fn fits(expected: &[&str], output: &[&str]) -> bool {
+    match expected {
+        [] => output.is_empty(),
+        ["...", rest @ ..] => (0..=output.len()).any(|skipped| fits(rest, &output[skipped..])),
+        [line, rest @ ..] => output.first() == Some(line) && fits(rest, &output[1..]),
+    }
+}
