@@ -64,7 +64,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("deploy/node", "host metrics yaml api store apiserver client controllers scheduler autoscaler proxy kubelet pki"),
     ("deploy/cluster", "proto api store apiserver client controllers autoscaler proxy kubelet host pki node"),
     ("deploy/local", "api routes client kubelet yaml host pki node cluster"),
-    ("cli/ctl", "host compose duration proto yaml api client"),
+    ("cli/ctl", "routes host compose duration proto yaml api client"),
     ("cli/dashboard", "yaml api client cluster local"),
     ("cli", "metrics store controllers ingress kubelet api apiserver host pki cluster local node ctl dashboard"),
     ("tools/load", "proto api client"),

@@ -7,16 +7,21 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, ensure};
-use kontiki_api::{object::meta, resources::SERVICES};
+use kontiki_api::{
+    object::meta,
+    resources::{NODES, SERVICES},
+};
 use kontiki_compose::SERVICE_LABEL;
 use serde_json::Value;
 
 use super::stack::Stack;
 use crate::{
     changes::requests,
+    discovery::ResourceType,
     object::{Object, items, text},
     output,
     table::Table,
+    targets::Target,
 };
 
 fn balanced(objects: &[Object]) -> impl Iterator<Item = &Object> {
@@ -36,9 +41,18 @@ fn address(service: &Value) -> Option<&str> {
 
 /// Fails if another program or project listens on a port that a local cluster is to open.
 pub async fn check_free(stack: &Stack, desired: &[Object]) -> Result<()> {
+    if !stack.is_local() {
+        return Ok(());
+    }
     let live = stack.list(&[SERVICES]).await?;
-    let own = published(&live);
-    for (protocol, port) in published(desired).into_iter().filter(|port| stack.is_local() && !own.contains(port)) {
+    let mut own = published(&live);
+    // The ingress yields its ports to Services. For a user who cannot list the nodes, they count as in use.
+    let nodes = stack.session.list(&Target::all(&ResourceType::builtin(&NODES), "")).await;
+    for node in nodes.map(|list| list.items).unwrap_or_default() {
+        let ports = meta::annotation(&node.value, kontiki_routes::PORTS_ANNOTATION).unwrap_or_default();
+        own.extend(ports.split(',').filter_map(|port| port.parse::<u16>().ok()).map(|port| ("TCP", port)));
+    }
+    for (protocol, port) in published(desired).into_iter().filter(|port| !own.contains(port)) {
         let address = (Ipv4Addr::LOCALHOST, port);
         let bind = || if protocol == "UDP" { UdpSocket::bind(address).err() } else { TcpListener::bind(address).err() };
         // The cluster closes a port shortly after `down` has deleted its Service.
