@@ -56,11 +56,13 @@ case ${ONLY:-} in
   grpc) grpc_bench; grpc_rows; exit ;;
   bind) bind_bench; bind_rows; exit ;;
   dns | services) node_bench "$ONLY"; exit ;;
+  ingress) "$here/tools/bench/ingress.sh" "$kontiki"; exit ;;
   api) ;;
   "")
     store_bench; keys_bench; objects_bench; autoscaler_bench; grpc_bench; bind_bench
-    node_bench dns >"$work/node-rows"; node_bench services >>"$work/node-rows"; pods_bench >>"$work/node-rows" ;;
-  *) say "ONLY must be store, keys, objects, autoscaler, grpc, bind, pods, dns, services or api"; exit 1 ;;
+    node_bench dns >"$work/node-rows"; node_bench services >>"$work/node-rows"; pods_bench >>"$work/node-rows"
+    "$here/tools/bench/ingress.sh" "$kontiki" >>"$work/node-rows" ;;
+  *) say "ONLY must be store, keys, objects, autoscaler, grpc, bind, pods, dns, services, ingress or api"; exit 1 ;;
 esac
 
 say "one server"

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Fetches a peer or a load generator of the benchmarks into the cache (once), and prints its path. The peers are for x86-64.
-# usage: tools/bench/peers.sh kube-apiserver|kube-scheduler|kube-proxy|coredns|dnsperf
+# usage: tools/bench/peers.sh kube-apiserver|kube-scheduler|kube-proxy|coredns|dnsperf|traefik|haproxy|h2load
 set -euo pipefail
 tools=$(cd "$(dirname "$0")/.." && pwd)
 cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
 program=${1:-}
 
-# fetch DIRECTORY FUNCTION: runs the function in a staging directory, which becomes DIRECTORY if the function succeeds.
+# fetch DIRECTORY FUNCTION [ARGUMENT...]: runs the function in a staging directory, which becomes DIRECTORY if the function succeeds.
 fetch() {
   directory=$cache/$1
   [ ! -x "$directory/$program" ] || return 0
@@ -14,7 +14,7 @@ fetch() {
   mkdir -p "$cache"
   staging=$(mktemp -d -p "$cache")
   trap 'rm -rf "$staging"' EXIT
-  (cd "$staging"; "$2" >&2)
+  (cd "$staging"; "${@:2}" >&2)
   mv -T "$staging" "$directory"
 }
 
@@ -28,16 +28,22 @@ unpack_coredns() {
 }
 
 # Debian's packages are unpacked, not installed.
-unpack_dnsperf() {
+unpack_debian() {
   local package
-  apt-get download -qq -o APT::Sandbox::User=root dnsperf libldns3
+  apt-get download -qq -o APT::Sandbox::User=root "$@"
   for package in *.deb; do dpkg-deb -x "$package" .; rm "$package"; done
-  cat >dnsperf <<'WRAPPER'
+  cat >"$program" <<'WRAPPER'
 #!/bin/sh
 here=$(dirname "$0")
-LD_LIBRARY_PATH=$(echo "$here"/usr/lib/*-linux-gnu) exec "$here/usr/bin/dnsperf" "$@"
+LD_LIBRARY_PATH=$(echo "$here"/usr/lib/*-linux-gnu) exec "$here"/usr/*bin/"${0##*/}" "$@"
 WRAPPER
-  chmod +x dnsperf
+  chmod +x "$program"
+}
+
+unpack_with_dependencies() {
+  local missing
+  mapfile -t missing < <(apt-get install --simulate --no-install-recommends "$1" | awk '/^Inst lib/ {print $2}')
+  unpack_debian "$1" "${missing[@]}"
 }
 
 case $program in
@@ -48,7 +54,12 @@ case $program in
     directory=$("$tools/conda-forge.sh" "$program" kubernetes-node-1.34.3-h6950dcc_0 \
       d1f62e267993e810823d9feecd9937b0295115d285a703e345630a9df4131c16) ;;
   coredns) fetch $coredns_package unpack_coredns ;;
-  dnsperf) fetch dnsperf unpack_dnsperf ;;
-  *) echo "usage: $0 kube-apiserver|kube-scheduler|kube-proxy|coredns|dnsperf" >&2; exit 1 ;;
+  dnsperf) fetch dnsperf unpack_debian dnsperf libldns3 ;;
+  traefik)
+    directory=$("$tools/conda-forge.sh" "$program" traefik-3.7.1-h1266ff2_0 \
+      3b807f754028a8c3df7e3f3abc88c441b33dc6d85601ec14faaca91b106a448a) ;;
+  haproxy) fetch haproxy unpack_with_dependencies haproxy ;;
+  h2load) fetch h2load unpack_with_dependencies nghttp2-client ;;
+  *) echo "usage: $0 kube-apiserver|kube-scheduler|kube-proxy|coredns|dnsperf|traefik|haproxy|h2load" >&2; exit 1 ;;
 esac
 echo "$directory/$program"
