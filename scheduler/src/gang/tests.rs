@@ -113,7 +113,7 @@ impl World {
                     }
                 }
                 Action::Confirm => self.edit_group(&key.1, |group| {
-                    (group.scheduled.status, group.scheduled.reason) = ("True".into(), String::new())
+                    (group.scheduled.status, group.scheduled.reason) = ("True".into(), String::new());
                 }),
                 Action::RollBack(pods) => pods.iter().for_each(|pod| self.set(&pod.metadata.name, None)),
                 Action::Wait(report) => {
