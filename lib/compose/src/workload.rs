@@ -123,7 +123,7 @@ impl Builder<'_> {
         }
         match placement.get("max_replicas_per_node").count() {
             Some(1) => {
-                pod["affinity"]["podAntiAffinity"][REQUIRED] = json!([{"labelSelector": selector, "topologyKey": HOSTNAME}])
+                pod["affinity"]["podAntiAffinity"][REQUIRED] = json!([{"labelSelector": selector, "topologyKey": HOSTNAME}]);
             }
             _ => placement.ignore("max_replicas_per_node", "only 1 is enforced; the scheduler spreads replicas over the nodes"),
         }
