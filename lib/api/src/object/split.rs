@@ -186,7 +186,7 @@ impl Scanner<'_> {
             (Text, _) => draft.cut_text(json, start, "\"", "\""),
             (TokenVolume(after), _) => draft.cut_text(json, start, "\"kube-api-access-", after),
             (ResourceVersion, _) if start + 1 == self.version.start => {
-                draft.cut(json, self.version.clone(), Slot::ResourceVersion)
+                draft.cut(json, self.version.clone(), Slot::ResourceVersion);
             }
             (Nested(..) | ResourceVersion, _) => return None,
             (Fields(_) | Addresses, _) => {}
