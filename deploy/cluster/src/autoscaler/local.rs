@@ -26,7 +26,7 @@ fn template(model: &Node, labels: &Labels) -> Node {
     let mut node = Node { status: model.status.clone(), ..Node::default() };
     node.status.allocatable.amounts.others.retain(|resource, _| resource.starts_with("hugepages-"));
     let derived = model.metadata.labels.iter().filter(|(key, _)| MACHINE_LABELS.contains(&key.as_str()));
-    node.metadata.labels = derived.chain(labels).map(|(key, value)| (key.clone(), value.clone())).collect();
+    *node.metadata.labels = derived.chain(labels).map(|(key, value)| (key.clone(), value.clone())).collect();
     node
 }
 
