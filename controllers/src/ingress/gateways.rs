@@ -205,7 +205,7 @@ fn add_listeners(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>
             plan.shard.listeners.push(table::Listener { port, tls: listener.has_tls() });
             match state.key_pair.clone()? {
                 Some(KeyPair { chain, key }) => {
-                    plan.add_certificate(view, Certificate { port, hosts: vec![listener.host()], chain, key })?
+                    plan.add_certificate(view, Certificate { port, hosts: vec![listener.host()], chain, key })?;
                 }
                 None => plan.add_route(view, table::Route::boundary(port, listener.host()))?,
             }
