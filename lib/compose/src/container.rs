@@ -151,11 +151,11 @@ fn split(line: &str) -> Result<Vec<String>> {
     while let Some(character) = characters.next() {
         match (quote, character) {
             (None | Some('"'), '\\') => {
-                word.get_or_insert_default().push(match characters.next().context("ends in a backslash")? {;
+                word.get_or_insert_default().push(match characters.next().context("ends in a backslash")? {
                     'n' => '\n',
                     't' => '\t',
                     other => other,
-                })
+                });
             }
             (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
             (None, '"' | '\'') => quote = Some(character),
