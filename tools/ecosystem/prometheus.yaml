@@ -1,4 +1,4 @@
-# Prometheus with a job for each component in docs/observability.md.
+# Prometheus with a job for each component in docs/observability.md. Debian's build has no Kubernetes service discovery.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: prometheus}
@@ -7,7 +7,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: prometheus}
 rules:
-  - {apiGroups: [""], resources: [nodes, nodes/metrics, services, endpoints, pods], verbs: [get, list, watch]}
+  - {apiGroups: [""], resources: [nodes/metrics], verbs: [get]}
   - {nonResourceURLs: [/metrics], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -28,21 +28,20 @@ data:
           scheme: https
           authorization: &token {credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token}
           tls_config: {ca_file: /var/run/secrets/kubernetes.io/serviceaccount/ca.crt}
-          kubernetes_sd_configs: &servers [{role: endpoints, selectors: [{role: endpoints, field: metadata.name=kubernetes}]}]
-      - job_name: kube-controller-manager
-        <<: *server
-        relabel_configs: [{<<: &port {source_labels: [__address__], regex: "(.*):.*", target_label: __address__}, replacement: "$1:10257"}]
-      - job_name: kube-scheduler
-        <<: *server
-        relabel_configs: [{<<: *port, replacement: "$1:10259"}]
+        static_configs: [{targets: ["kubernetes.default.svc:443"]}]
+      - {<<: *server, job_name: kube-controller-manager, static_configs: [{targets: ["10.89.0.11:10257"]}]}
+      - {<<: *server, job_name: kube-scheduler, static_configs: [{targets: ["10.89.0.11:10259"]}]}
       - job_name: etcd
         scheme: https
         tls_config: {ca_file: /store/store-ca.crt, cert_file: /store/store.pem, key_file: /store/store.pem}
-        kubernetes_sd_configs: *servers
-        relabel_configs: [{<<: *port, replacement: "$1:2379"}]
+        static_configs: [{targets: ["10.89.0.11:2379"]}]
       - job_name: kubelet
-        # The node CA, which pods do not have, signs the kubelets' certificates.
-        <<: &node {scheme: https, authorization: *token, tls_config: {insecure_skip_verify: true}, kubernetes_sd_configs: [{role: node}]}
+        <<: &node
+          scheme: https
+          authorization: *token
+          # The node CA, which pods do not have, signs the kubelets' certificates.
+          tls_config: {insecure_skip_verify: true}
+          static_configs: [{targets: ["10.89.0.11:10250", "10.89.0.101:10250"]}]
       - {<<: *node, job_name: cadvisor, metrics_path: /metrics/cadvisor}
       - {<<: *node, job_name: probes, metrics_path: /metrics/probes}
       - {<<: *node, job_name: resource, metrics_path: /metrics/resource}
