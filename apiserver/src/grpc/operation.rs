@@ -129,7 +129,7 @@ fn attributes(method: Method, target: &pb::Resource, name: &str) -> Result<Reque
     match (namespace.is_empty(), resource.as_str(), name.is_empty()) {
         // A Namespace is authorized within itself.
         (true, "namespaces", false) if matches!(subresource.as_str(), "" | "status" | "finalize") => {
-            name.clone_into(&mut namespace)
+            name.clone_into(&mut namespace);
         }
         // These paths would address something else.
         (true, "namespaces" | "watch", false) | (false, "status" | "finalize", true) => return Err(Status::no_such_path()),
