@@ -69,7 +69,7 @@ def lint_rust() -> Results:
 def lint_shell() -> Results:
     return commands(
         "shellcheck --external-sources .ci/run examples/autoscaling/*.sh tools/{deb/*,fuzz/*.sh,vm/*.sh,profile/rustc.sh}"
-        " tools/bench/{scale,pod-cost,kubernetes,bind,node,peers,failover}.sh"
+        " tools/bench/{scale,pod-cost,ingress,kubernetes,bind,node,peers,failover}.sh"
         " tools/{check,client,container}-tools.sh tools/*arm64*.sh"
         " tools/{adopt-build,conda-forge,dashboard,dist,env,kubectl,released-build,seaweedfs,setup,test-install,test-vm}.sh"
         " tools/ecosystem/*.sh"

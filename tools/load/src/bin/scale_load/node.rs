@@ -150,6 +150,11 @@ impl RunningNode {
         tasks.spawn(slices.count());
         tasks.spawn(watch("networkpolicies", "/apis/networking.k8s.io/v1/networkpolicies", "").optional().count());
         tasks.spawn(setting("kube-dns").count());
+        tasks.spawn(
+            watch("secrets", "/api/v1/namespaces/kube-system/secrets", "fieldSelector=type%3Dkontiki.io/routes")
+                .optional()
+                .count(),
+        );
         tasks.spawn(polls::cluster_info(Arc::clone(&node.client)));
         tasks.spawn(polls::revocations(Arc::clone(&node.client)));
         Ok(Self { node, slices_version, _tasks: tasks })
