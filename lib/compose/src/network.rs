@@ -116,7 +116,7 @@ impl<'a> Builder<'a> {
             "clusterIP": (mode == "dnsrr").then_some("None"),
             "ports": targets.iter().map(|port| port.at(port.target)).collect::<Value>(),
             // As with Compose, a single container has its name before it is healthy.
-            "publishNotReadyAddresses": workload["kind"] == "Job" || workload["spec"]["strategy"]["type"] == "Recreate",
+            "publishNotReadyAddresses": (workload["kind"] == "Job" || workload["spec"]["strategy"]["type"] == "Recreate").then_some(true),
         });
         let mut names = BTreeSet::from([object_name(self.name)]);
         for alias in self.aliases() {
