@@ -69,6 +69,9 @@ impl<'a> Fleet<'a> {
         connect(host, &machines[0])?;
         for node in nodes {
             import(host, node)?;
+        }
+        // A single node has no peers to save.
+        for node in nodes.iter().filter(|_| nodes.len() > 1) {
             wait("the node knows its peers", || {
                 let state: Value = serde_json::from_slice(&std::fs::read(node.data("agent/checkpoints/peers.json"))?)?;
                 ensure!(state.as_array().map(Vec::len) == Some(nodes.len() - 1), "{state}");

@@ -28,6 +28,12 @@ pub fn commands_match(host: &Host) -> Result<()> {
     for (ours, theirs) in content(host, "ours")?.into_iter().zip(content(host, "theirs")?) {
         ensure!(ours == theirs, "the objects differ:\n{ours}\n{theirs}");
     }
+    // kubectl repeats a row for each role that grants it.
+    let [ours, theirs] = [kontiki, kubectl].map(|run| {
+        let listed = run(host, "auth can-i --list --as=ann")?.expect(0, &["/version"])?;
+        anyhow::Ok(listed.stdout.lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>())
+    });
+    ensure!(ours? == theirs?, "the allowed actions differ");
     kontiki(host, "label configmaps --selector= a=b")?.expect(1, &["blank"])?;
     kontiki(host, "-n ours create role a --verb=*")?.expect(1, &["kubectl -n ours create role a '--verb=*'"])?;
     taint(host).context("taint")?;
