@@ -101,5 +101,18 @@ fn confined_user_changes_only_the_projects_objects(host: &Host) -> Result<()> {
     run(host, "compose down -p default --as dev")?;
     let left = run(host, "get all,secrets,pvc -o name")?;
     ensure!(left == "service/foreign\nservice/kubernetes\npersistentvolumeclaim/data\n", "{left}");
-    Ok(())
+
+    const PURGE: &str = "compose down --volumes -p default --as dev";
+    host.write(
+        "external.yaml",
+        "services: {reader: {image: 'tiny:1', scale: 0, volumes: ['data:/data']}}\nvolumes: {data: {external: true}}",
+    )?;
+    host.write("without.yaml", "services: {task: {image: 'tiny:1'}}")?;
+    for file in ["external.yaml", "without.yaml"] {
+        expect(host, &format!("{PURGE} -f {file}"), "data kept")?;
+    }
+    run(host, "compose up -p other -n default -f external.yaml")?;
+    expect(host, PURGE, "data kept: deployment.apps/reader uses it")?;
+    run(host, "compose down -p other -n default")?;
+    expect(host, PURGE, "data deleted")
 }

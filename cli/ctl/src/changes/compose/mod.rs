@@ -64,7 +64,7 @@ enum Command {
     Down {
         #[command(flatten)]
         project: ProjectFlags,
-        /// Also delete the project's volumes with their data
+        /// Also delete the volumes that the files define, with their data
         #[arg(short, long)]
         volumes: bool,
     },
@@ -109,7 +109,11 @@ impl Arguments {
                 let timeout = if timeout.is_zero() { Duration::MAX } else { timeout };
                 Box::pin(up::run(&stack, &plan, remove_orphans, timeout)).await?;
             }
-            Command::Down { volumes, .. } => Box::pin(existing()?.down(volumes)).await?,
+            Command::Down { volumes, .. } => {
+                let plan = volumes.then(|| plan(&options, connection)).transpose();
+                let plan = plan.context("--volumes deletes only the volumes that the project's files define")?;
+                Box::pin(existing()?.down(plan.as_ref().map(|(_, plan)| plan.objects.as_slice()))).await?;
+            }
             Command::Ps(_) => {
                 let stack = existing()?;
                 let arguments = parse::<get::Arguments>(&["pods", "-l", &stack.selector(&[]), "-L", SERVICE_LABEL])?;
@@ -121,6 +125,13 @@ impl Arguments {
             }
             Command::Logs { services, follow, tail, timestamps, .. } => {
                 let stack = existing()?;
+                for service in &services {
+                    let workloads = stack.list(stack::WORKLOADS).await?;
+                    ensure!(
+                        workloads.iter().any(|workload| workload.name() == object_name(service)),
+                        "no such service: {service}"
+                    );
+                }
                 let (selector, tail) = (stack.selector(&services), format!("--tail={}", tail.map_or(-1, i64::from)));
                 let mut words = vec!["-l", &selector, &tail, "--prefix", "--ignore-errors", "--max-log-requests=100"];
                 words.extend(follow.then_some("--follow").into_iter().chain(timestamps.then_some("--timestamps")));

@@ -16,6 +16,7 @@ use serde_json::Value;
 
 use super::stack::Stack;
 use crate::{
+    changes::readiness::true_condition,
     changes::requests,
     discovery::ResourceType,
     object::{Object, items, text},
@@ -23,6 +24,9 @@ use crate::{
     table::Table,
     targets::Target,
 };
+
+/// SSH and the default ports of the store, the API server and the kubelet.
+const RESERVED: [u16; 5] = [22, 2379, 2380, 6443, 10250];
 
 fn balanced(objects: &[Object]) -> impl Iterator<Item = &Object> {
     objects.iter().filter(|object| object.value["spec"]["type"] == "LoadBalancer")
@@ -39,10 +43,10 @@ fn address(service: &Value) -> Option<&str> {
     ingress["ip"].as_str().or(ingress["hostname"].as_str())
 }
 
-/// Fails if another program or project listens on a port that a local cluster is to open.
+/// Fails if another program or project has a port that is to be published.
 pub async fn check_free(stack: &Stack, desired: &[Object]) -> Result<()> {
     if !stack.is_local() {
-        return Ok(());
+        return check_free_on_nodes(stack, desired).await;
     }
     let live = stack.list(&[SERVICES]).await?;
     let mut own = published(&live);
@@ -60,6 +64,21 @@ pub async fn check_free(stack: &Stack, desired: &[Object]) -> Result<()> {
         while bind().is_some_and(|error| error.kind() == ErrorKind::AddrInUse) {
             ensure!(attempts < 8, "{protocol} port {port} is in use on this machine; free it, or publish another one");
             requests::back_off(&mut attempts).await;
+        }
+    }
+    Ok(())
+}
+
+/// Applies where the nodes' addresses serve as the load balancer. For a user who cannot list all Services, [`wait`] reports it.
+async fn check_free_on_nodes(stack: &Stack, desired: &[Object]) -> Result<()> {
+    let Ok(all) = stack.session.list(&Target::all(&ResourceType::builtin(&SERVICES), "")).await else { return Ok(()) };
+    let (own, wanted) = (stack.list(&[SERVICES]).await?, published(desired));
+    for service in all.items.iter().filter(|service| true_condition(&service.value, "kontiki.io/NodeAddresses").is_some()) {
+        let is_own = own.iter().any(|own| own.uid() == service.uid());
+        for &(protocol, port) in &wanted {
+            ensure!(protocol != "TCP" || !RESERVED.contains(&port), "TCP port {port} is used by the nodes; publish another one");
+            let is_taken = !is_own && published(std::slice::from_ref(service)).contains(&(protocol, port));
+            ensure!(!is_taken, "{protocol} port {port} is used by {} in {}", service.reference(), service.namespace());
         }
     }
     Ok(())

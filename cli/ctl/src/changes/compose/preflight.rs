@@ -73,7 +73,7 @@ pub async fn check(stack: &Stack, plan: &Plan, desired: &mut [Object]) -> Result
     Ok(outdated)
 }
 
-fn has_code(error: &Error, code: u16) -> bool {
+pub fn has_code(error: &Error, code: u16) -> bool {
     error::status(error).is_some_and(|status| status.code == code)
 }
 

@@ -114,7 +114,8 @@ impl Stack {
         Ok(())
     }
 
-    pub async fn down(&self, with_volumes: bool) -> Result<()> {
+    /// With `defined`, the objects of the project's files, it also deletes their claims.
+    pub async fn down(&self, defined: Option<&[Value]>) -> Result<()> {
         let (workloads, parts) = (self.list(WORKLOADS).await?, self.list(PARTS).await?);
         let claims = self.list(&[PERSISTENT_VOLUME_CLAIMS]).await?;
         if workloads.is_empty() && parts.is_empty() && claims.is_empty() {
@@ -122,10 +123,31 @@ impl Stack {
         }
         self.delete(&workloads).await?;
         self.delete(&parts).await?;
-        if with_volumes {
-            return self.delete(&claims).await;
+        for claim in claims {
+            let is_claim =
+                |object: &Value| object["kind"] == "PersistentVolumeClaim" && object["metadata"]["name"] == claim.name();
+            match defined.map(|objects| objects.iter().any(is_claim)) {
+                None => report(&claim, "kept; --volumes deletes it"),
+                Some(false) => report(&claim, "kept: it is external, or no enabled service of the files mounts it"),
+                Some(true) => match self.user_of(&claim).await? {
+                    Some(user) => report(&claim, &format!("kept: {user} uses it")),
+                    None => self.delete(&[claim]).await?,
+                },
+            }
         }
-        claims.iter().for_each(|claim| report(claim, "kept; --volumes deletes it"));
         Ok(())
+    }
+
+    /// A workload or pod that mounts the claim. Deleting the claim would destroy its data as soon as that pod stops.
+    async fn user_of(&self, claim: &Object) -> Result<Option<String>> {
+        for key in WORKLOADS.iter().chain(&[resources::STATEFUL_SETS, resources::PODS]) {
+            for object in self.session.list(&Target::all(&ResourceType::builtin(key), &self.session.namespace)).await?.items {
+                let spec = object.value.pointer("/spec/template/spec").unwrap_or(&object.value["spec"]);
+                if items(&spec["volumes"]).iter().any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim.name()) {
+                    return Ok(Some(object.reference()));
+                }
+            }
+        }
+        Ok(None)
     }
 }

@@ -33,7 +33,9 @@ use crate::{
 pub async fn run(stack: &Stack, plan: &Plan, removes_orphans: bool, timeout: Duration) -> Result<()> {
     let values = plan.objects.iter().chain(plan.services.iter().map(|service| &service.workload));
     let mut desired = values.map(stack::object).collect::<Result<Vec<_>>>()?;
-    let mut stale = stack.list(WORKLOADS).await?;
+    let mut stale = stack.list(WORKLOADS).await.map_err(|error| {
+        if preflight::has_code(&error, 403) { error.context("select a namespace that you may edit with -n") } else { error }
+    })?;
     stale.extend(stack.list(PARTS).await?);
     let mut outdated = Box::pin(preflight::check(stack, plan, &mut desired)).await?;
     let (parts, workloads) = desired.split_at(plan.objects.len());
