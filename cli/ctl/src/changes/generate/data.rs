@@ -95,6 +95,7 @@ fn file_entries(source: &str) -> Result<Vec<Entry>> {
 
 /// As in kubectl, quotes are part of a value, and a key alone takes its value from the environment.
 fn env_entries(text: &str) -> Result<Vec<Entry>> {
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let lines = text.lines().map(str::trim_start).enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     let mut entries = Vec::new();
     for (index, line) in lines {

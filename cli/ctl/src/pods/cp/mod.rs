@@ -83,8 +83,9 @@ struct Container<'a> {
 impl Container<'_> {
     async fn upload(&self, source: &str, destination: &str, no_preserve: bool) -> Result<()> {
         let path = std::fs::canonicalize(source).with_context(|| format!("read {source}"))?;
+        // In an image without `test`, only a trailing slash marks a directory.
         let is_directory = destination.ends_with('/')
-            || self.execute(&["test", "-d", destination], empty(), None).await.context("run `test` in the container")? == 0;
+            || self.execute(&["test", "-d", destination], empty(), None).await.is_ok_and(|code| code == 0);
         let (directory, name) = if is_directory { (destination, split_name(source).1) } else { split_name(destination) };
         let mut command = vec!["tar", "-xmf", "-", "-C", directory];
         if no_preserve {
