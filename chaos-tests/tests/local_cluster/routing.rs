@@ -38,8 +38,9 @@ fn routing(host: &Host) -> Result<()> {
     ingresses(host)?;
     gateways(host)?;
 
+    ensure!(run(host, "up --disable-ingress").is_err(), "a running cluster ignored the flag");
     run(host, "down --keep-data")?;
-    text(&host.command(&["up"]).env("KONTIKI_DISABLE_INGRESS", "true").output()?)?;
+    run(host, "up --disable-ingress")?;
     shows(host, "secrets -n kube-system --field-selector type=kontiki.io/routes", "<{.items[*].type}>", "<>")?;
     shows(host, "ingress web -n other", "{.status.loadBalancer}", "{}")
 }
@@ -85,6 +86,10 @@ fn ingresses(host: &Host) -> Result<()> {
         new_certificate(host)?;
         responds(host, "https://web.localhost/a/b/", "one /a/b/")?;
     }
+    run(host, r#"patch secret tls -p {"stringData":{"tls.key":"incomplete"}}"#)?;
+    shows(host, "events", "{.items[*].message}", "its previous certificate is served")?;
+    responds(host, "https://web.localhost/a/b/", "one /a/b/")?;
+    new_certificate(host)?;
     responds(host, "http://web.localhost/ab/", "404 Not Found")?;
     for (name, value, expected) in [
         ("rewrite-target", "/new/", "one /new/"),

@@ -74,6 +74,12 @@ pub struct Arguments {
         env = "KONTIKI_ENABLE_GANG_SCHEDULING"
     )]
     enable_gang_scheduling: Option<bool>,
+    /// Turn off the built-in Ingress and Gateway controller
+    #[arg(
+        long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        hide_possible_values = true, env = "KONTIKI_DISABLE_INGRESS"
+    )]
+    disable_ingress: Option<bool>,
     /// Replace the pods of a node that has been unreachable this long, such as 5s [default: never]
     #[arg(long, value_name = "DURATION", env = "KONTIKI_FAILOVER_AFTER")]
     failover_after: Option<kontiki_controllers::failover::Delay>,
@@ -154,6 +160,7 @@ fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
         agents: arguments.agents.or(file.agents),
         max_agents: arguments.max_agents,
         gang_scheduling: arguments.enable_gang_scheduling,
+        disable_ingress: arguments.disable_ingress,
         process_runtime: arguments.enable_process_runtime,
         profile: arguments.profile.map(|profile| profile.name().to_owned()),
         port: arguments.port.or(file.port),

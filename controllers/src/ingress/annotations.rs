@@ -18,6 +18,9 @@ pub struct Annotations {
     pub forward: Forward,
     pub protocol: Option<Protocol>,
     pub ssl_redirect: bool,
+    /// Also redirects the hosts without TLS.
+    pub force_ssl_redirect: bool,
+    pub is_canary: bool,
     pub allowed_sources: Vec<String>,
     /// The status code of every response, if the Ingress cannot be served as it is written.
     pub refusal: Option<u16>,
@@ -55,6 +58,8 @@ impl Annotations {
         match name {
             "use-regex" => self.use_regex = flag()?,
             "ssl-redirect" => self.ssl_redirect = flag()?,
+            "force-ssl-redirect" => self.force_ssl_redirect = flag()?,
+            "canary" => self.is_canary = flag()?,
             "rewrite-target" if value.is_empty() => {}
             "rewrite-target" => self.rewrite_target = Some(template(value).ok_or("a path, with no variables but $1 to $9")?),
             "proxy-connect-timeout" => self.forward.connect_timeout_ms = Some(timeout()?),

@@ -77,6 +77,10 @@ struct Compiler<'a> {
 
 impl Compiler<'_> {
     fn run(mut self, spec: &Ingress) -> Result<(), Problem> {
+        // As an ordinary Ingress, it could receive all of the host's requests.
+        if self.annotations.is_canary {
+            return Err(("UnsupportedAnnotation", "a canary Ingress is not served; use the weights of an HTTPRoute".to_owned()));
+        }
         let host = |name: &String| patterns::host(name, Host::OneLabel);
         self.plan.warnings.extend(self.annotations.warnings.drain(..));
         self.plan.shard.listeners.push(Listener { port: HTTP_PORT, tls: false });
@@ -160,7 +164,7 @@ impl Compiler<'_> {
                 _ => {}
             }
             let mut plain = Route { port: HTTP_PORT, host: name.clone(), ..route.clone() };
-            if has_tls && may_redirect && self.annotations.ssl_redirect {
+            if may_redirect && (self.annotations.force_ssl_redirect || (has_tls && self.annotations.ssl_redirect)) {
                 plain.action =
                     Action::Redirect(Redirect { status: 308, scheme: Some("https".to_owned()), ..Redirect::default() });
             }

@@ -102,7 +102,12 @@ async fn work(context: Arc<Context>, watches: Watches) {
     let Watches { client, index, cancel } = &watches;
     let [of_shards, of_secrets] = [index; 2].map(Arc::clone);
     let on_shard = move |change: &Change<Stored>| of_shards.replace_shard(change.old.as_deref(), change.new.as_deref());
-    let on_secret = move |change: &Change<Secret>| of_secrets.changed("Secret", &change.key.namespace, &change.key.name);
+    let on_secret = move |change: &Change<Secret>| {
+        if let (Some(old), Some(new)) = (&change.old, &change.new) {
+            new.succeed(old);
+        }
+        of_secrets.changed("Secret", &change.key.namespace, &change.key.name);
+    };
     let table = ReflectorOptions { namespace: NAMESPACE.into(), field_selector: FIELD_SELECTOR.into(), ..Default::default() };
     let (secrets, prepared) = Reflector::<Secret>::prepare(client.clone(), SECRETS, ReflectorOptions::default(), |_| Vec::new());
     let controller = Arc::new(Controller {
@@ -174,8 +179,12 @@ async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
             is_published,
             now: Timestamp::now(),
             needs_secrets: Cell::new(false),
+            stale_certificate: Cell::default(),
         };
-        let plan = compile(&view, api.as_deref());
+        let mut plan = compile(&view, api.as_deref());
+        if let Some(plan) = &mut plan {
+            plan.warnings.extend(view.stale_certificate.take());
+        }
         if view.needs_secrets.get() {
             controller.needs_secrets.notify_one();
             return Ok(None);

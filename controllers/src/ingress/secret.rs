@@ -13,6 +13,9 @@ pub struct Secret {
     data: KeyPair,
     #[serde(skip)]
     decoded: OnceLock<Result<KeyPair, String>>,
+    /// The last valid pair of an earlier version.
+    #[serde(skip)]
+    previous: OnceLock<KeyPair>,
 }
 
 #[derive(Clone, Default, Deserialize)]
@@ -25,6 +28,17 @@ pub struct KeyPair {
 }
 
 impl Secret {
+    /// Remembers the pair that was served, so that replacing the certificate and the key in two writes fails no request.
+    pub fn succeed(&self, old: &Self) {
+        if let Some(pair) = old.decoded.get().and_then(|decoded| decoded.as_ref().ok()).or(old.previous.get()) {
+            self.previous.get_or_init(|| pair.clone());
+        }
+    }
+
+    pub fn previous(&self) -> Option<KeyPair> {
+        self.previous.get().cloned()
+    }
+
     /// Returns both in PEM. An error never quotes the Secret's contents.
     pub fn key_pair(&self) -> Result<KeyPair, String> {
         self.decoded.get_or_init(|| validate(KeyPair { chain: decode(&self.data.chain), key: decode(&self.data.key) })).clone()

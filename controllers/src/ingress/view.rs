@@ -49,6 +49,8 @@ pub struct View<'a> {
     pub now: Timestamp,
     /// Set by a read of the Secrets before their cache has synced. The result of the compilation is then void.
     pub needs_secrets: Cell<bool>,
+    /// Set if an invalid Secret's previous certificate was used.
+    pub stale_certificate: Cell<Option<Problem>>,
 }
 
 impl View<'_> {
@@ -93,9 +95,13 @@ impl View<'_> {
         if !self.caches.secrets.is_synced() {
             self.needs_secrets.set(true);
         }
-        let secret = self.get(&self.caches.secrets, "Secret", namespace, name).ok_or_else(|| "not found".to_owned());
-        let pair = secret.and_then(|secret| secret.key_pair());
-        pair.map_err(|error| ("InvalidCertificateRef", format!("Secret {namespace}/{name}: {error}")))
+        let problem = |error: &str| ("InvalidCertificateRef", format!("Secret {namespace}/{name}: {error}"));
+        let secret = self.get(&self.caches.secrets, "Secret", namespace, name).ok_or_else(|| problem("not found"))?;
+        secret.key_pair().or_else(|error| {
+            let previous = secret.previous().ok_or_else(|| problem(&error))?;
+            self.stale_certificate.set(Some(problem(&format!("{error}; its previous certificate is served"))));
+            Ok(previous)
+        })
     }
 
     /// Resolves a Service's port. The protocol is the port's `appProtocol`.

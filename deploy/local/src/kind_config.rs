@@ -73,6 +73,7 @@ impl KindCluster {
             process_runtime: None,
             profile: None,
             gang_scheduling: None,
+            disable_ingress: None,
             failover_after: None,
             disable_failure_detection: None,
             port: self.port,

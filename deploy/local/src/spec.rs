@@ -260,6 +260,9 @@ pub struct ClusterSpec {
     /// The servers' `--enable-gang-scheduling`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gang_scheduling: Option<bool>,
+    /// The servers' `--disable-ingress`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disable_ingress: Option<bool>,
     /// The servers' `--failover-after`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover_after: Option<String>,
@@ -322,6 +325,7 @@ impl ClusterSpec {
             process_runtime: None,
             profile: None,
             gang_scheduling: None,
+            disable_ingress: None,
             failover_after: None,
             disable_failure_detection: None,
             port,

@@ -143,6 +143,8 @@ fn other_annotations_warn_and_restrictions_refuse_traffic() {
     for (annotation, line, warning) in [
         ("enable-cors=true", "80 h /( -> one", "UnsupportedAnnotation"),
         ("enable-global-auth=false", "80 h /( -> one", "UnsupportedAnnotation"),
+        ("canary=true", "80 h /( -> two", "UnsupportedAnnotation"),
+        ("force-ssl-redirect=true", "80 h /( -> 308", ""),
         ("auth-type=basic", "80 h /( -> 403", "UnsupportedAnnotation"),
         ("server-snippet=x", "80 h /( -> 403", "UnsupportedAnnotation"),
         ("allowlist-source-range=", "80 h /( -> 403", "InvalidAnnotation"),

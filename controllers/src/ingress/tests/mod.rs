@@ -87,7 +87,16 @@ impl Table {
         for one in &all {
             let reader = &key(one["kind"].as_str().unwrap(), meta::namespace(one), meta::name(one));
             let (now, needs_secrets, is_published) = (Timestamp::now(), Cell::new(false), one["status"].is_object());
-            let view = View { reader, index: &index, caches: &caches, is_enabled: true, is_published, now, needs_secrets };
+            let view = View {
+                reader,
+                index: &index,
+                caches: &caches,
+                is_enabled: true,
+                is_published,
+                now,
+                needs_secrets,
+                stale_certificate: Cell::default(),
+            };
             if let Some(plan) = compile(&view, Some(&api)) {
                 index.replace_shard(None, Some(&stored(&plan)));
                 plans.insert(meta::name(one).to_owned(), plan);

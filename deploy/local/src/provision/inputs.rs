@@ -95,6 +95,7 @@ pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &Cl
         [
             ("profile", spec.profile.as_deref().unwrap_or("default").to_owned()),
             ("offline", spec.offline.to_string()),
+            ("disable-ingress", spec.disable_ingress.unwrap_or(false).to_string()),
             ("enable-gang-scheduling", spec.gang_scheduling.unwrap_or(false).to_string()),
             ("enable-process-runtime", spec.process_runtime.unwrap_or(false).to_string()),
             ("disable-failure-detection", spec.disable_failure_detection.unwrap_or(false).to_string()),

@@ -58,6 +58,9 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
     if let Some(socket) = paths.handover(&node.name) {
         settings["handover-socket"] = json!(socket);
     }
+    if let Some(is_disabled) = spec.disable_ingress {
+        settings["disable-ingress"] = json!(is_disabled);
+    }
     if let Some(is_enabled) = spec.gang_scheduling {
         settings["enable-gang-scheduling"] = json!(is_enabled);
     }

@@ -27,6 +27,8 @@ pub struct Request {
     pub offline: Option<bool>,
     /// Defaults to false in a new cluster.
     pub gang_scheduling: Option<bool>,
+    /// Defaults to false in a new cluster.
+    pub disable_ingress: Option<bool>,
     /// Defaults to `never` in a new cluster.
     pub failover_after: Option<String>,
     /// Defaults to false in a new cluster.
@@ -63,6 +65,7 @@ impl Request {
             ip_family: self.ip_family.unwrap_or(base.ip_family),
             offline: self.offline.unwrap_or(base.offline),
             gang_scheduling: self.gang_scheduling.or(base.gang_scheduling),
+            disable_ingress: self.disable_ingress.or(base.disable_ingress),
             failover_after: self.failover_after.or(base.failover_after),
             disable_failure_detection: self.disable_failure_detection.or(base.disable_failure_detection),
             settings: self.settings.unwrap_or(base.settings),
