@@ -212,7 +212,11 @@ impl GangTask {
     }
 
     async fn roll_back(mut self, pods: Vec<Arc<Pod>>) -> Self {
-        let message = format!("Evicting {} pod(s), because the rest of PodGroup {} could not be bound", pods.len(), self.key.1);
+        let message = format!(
+            "Evicting {} pod(s), because the rest of PodGroup {} could not be bound; see their events",
+            pods.len(),
+            self.key.1
+        );
         // The backoff lets the cache observe the deletions.
         self.backs_off = true;
         if self.set_condition("False", BINDING, &message).await.is_ok() {
