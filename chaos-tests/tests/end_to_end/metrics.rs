@@ -85,7 +85,7 @@ spec:
   containers:
   - name: web
     image: nginx:1.21
-    resources: {requests: {cpu: 10m}}
+    resources: {requests: {cpu: 10m}, limits: {cpu: 1}}
     readinessProbe: {httpGet: {port: 80}, periodSeconds: 1}
 "#;
 

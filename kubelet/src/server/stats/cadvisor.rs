@@ -160,13 +160,13 @@ const PARTS: [(&str, &str, &str, Part); 23] = [
 ];
 
 fn used(cgroups: &[Cgroup]) -> Vec<Metric> {
-    let groups: Vec<_> = cgroups.iter().map(|cgroup| (&cgroup.labels, &cgroup.details.usage)).collect();
     let metric = |(name, kind, help, part): (&str, &'static str, &'static str, Part)| {
         let mut metric = Metric::new(format!("container_{name}"), kind, help);
         // There is no per-CPU breakdown.
         let more: &[(&str, &str)] = if name == "cpu_usage_seconds_total" { &[("cpu", "total")] } else { &[] };
-        for (labels, usage) in &groups {
-            if let Some(value) = part(usage) {
+        for Cgroup { labels, details, .. } in cgroups {
+            // Without a quota, a dashboard's ratio of throttled periods would be 0/0.
+            if let Some(value) = part(&details.usage).filter(|_| details.cpu_quota.is_some() || !name.starts_with("cpu_cfs_")) {
                 add(&mut metric, labels, more, value);
             }
         }
@@ -174,8 +174,8 @@ fn used(cgroups: &[Cgroup]) -> Vec<Metric> {
     };
     let mut failures =
         Metric::new("container_memory_failures_total", "counter", "Cumulative count of memory allocation failures.");
-    for (labels, usage) in &groups {
-        let (all, major) = usage.page_faults;
+    for Cgroup { labels, details, .. } in cgroups {
+        let (all, major) = details.usage.page_faults;
         for (kind, count) in [("pgfault", all), ("pgmajfault", major)] {
             for scope in ["container", "hierarchy"] {
                 add(&mut failures, labels, &[("failure_type", kind), ("scope", scope)], number(count));
