@@ -97,7 +97,7 @@ pub async fn forward(
     let client = Arc::clone(client);
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let (near, far) = (on_upgrade.ok_or(StatusCode::BAD_GATEWAY)?, hyper::upgrade::on(&mut response));
-        tokio::spawn(tunnel(near, far, spec.read_timeout_ms.map_or(STREAM_TIMEOUT, duration), client));
+        tokio::spawn(tunnel(near, far, spec.read_timeout_ms.map_or(STREAM_TIMEOUT, duration), (client, connection)));
         return Ok(response.map(|_| ResponseBody::Local(None)));
     }
     headers::remove_hop_by_hop(response.headers_mut());
@@ -214,8 +214,8 @@ fn until(deadline: Option<Instant>, limit: Duration) -> Result<Duration, StatusC
     Ok(deadline.checked_duration_since(Instant::now()).ok_or(StatusCode::GATEWAY_TIMEOUT)?.min(limit))
 }
 
-/// Relays an upgraded connection. Holding `_client` keeps it counted.
-async fn tunnel(near: OnUpgrade, far: OnUpgrade, idle_timeout: Duration, _client: Arc<Client>) -> hyper::Result<()> {
+/// Relays an upgraded connection. `_held` keeps it counted, and lets the backend's side complete its upgrade.
+async fn tunnel(near: OnUpgrade, far: OnUpgrade, idle_timeout: Duration, _held: (Arc<Client>, Connection)) -> hyper::Result<()> {
     let (near, far, activity) = (split(TokioIo::new(near.await?)), split(TokioIo::new(far.await?)), Notify::new());
     let both = async { tokio::try_join!(relay(near.0, far.1, &activity), relay(far.0, near.1, &activity)) };
     let idle = async { while timeout(idle_timeout, activity.notified()).await.is_ok() {} };

@@ -54,8 +54,17 @@ pub struct Endpoint {
 }
 
 pub enum Connection {
-    Http1(http1::SendRequest<Upload>, Protocol),
+    Http1 { sender: http1::SendRequest<Upload>, protocol: Protocol, _task: Task },
     Http2(http2::SendRequest<Upload>),
+}
+
+/// Ends a connection's task when dropped. On its own, the task waits forever to flush to a backend that does not read.
+pub struct Task(tokio::task::AbortHandle);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
 pub fn is_http2(protocol: Protocol) -> bool {
@@ -101,15 +110,15 @@ impl Endpoint {
     /// Takes the most recently used HTTP/1.1 connection.
     pub fn take_idle(&self, protocol: Protocol) -> Option<Connection> {
         let mut idle = self.idle.lock();
-        let at = idle
-            .iter()
-            .rposition(|(one, _)| matches!(one, Connection::Http1(sender, own) if *own == protocol && sender.is_ready()))?;
+        let at = idle.iter().rposition(
+            |(one, _)| matches!(one, Connection::Http1 { sender, protocol: own, .. } if *own == protocol && sender.is_ready()),
+        )?;
         let (connection, since) = idle.remove(at);
         (since.elapsed() < IDLE_TIMEOUT).then_some(connection)
     }
 
     pub fn release(&self, connection: Connection) {
-        if matches!(&connection, Connection::Http1(sender, _) if !sender.is_closed()) {
+        if matches!(&connection, Connection::Http1 { sender, .. } if !sender.is_closed()) {
             let mut idle = self.idle.lock();
             if idle.len() == IDLE_CONNECTIONS_MAX {
                 idle.remove(0);
@@ -138,8 +147,8 @@ impl Endpoint {
             // Some WebSocket servers compare header names case-sensitively.
             builder.max_buf_size(BUFFER_BYTES as usize).title_case_headers(true);
             let (sender, connection) = builder.handshake::<_, Upload>(stream).await.map_err(io::Error::other)?;
-            tokio::spawn(connection.with_upgrades());
-            return Ok(Connection::Http1(sender, protocol));
+            let task = Task(tokio::spawn(connection.with_upgrades()).abort_handle());
+            return Ok(Connection::Http1 { sender, protocol, _task: task });
         }
         let (mut senders, is_tls) = (self.multiplexed.lock().await, protocol == Protocol::Http2Tls);
         let slot = &mut senders[usize::from(is_tls)];
@@ -169,7 +178,7 @@ impl Connection {
     /// The error holds the request if no part of it was sent.
     pub async fn send(&mut self, request: Request<Upload>) -> Result<Response<Incoming>, Box<TrySendError<Request<Upload>>>> {
         match self {
-            Self::Http1(sender, _) => sender.try_send_request(request).await.map_err(Box::new),
+            Self::Http1 { sender, .. } => sender.try_send_request(request).await.map_err(Box::new),
             Self::Http2(sender) => sender.try_send_request(request).await.map_err(Box::new),
         }
     }
