@@ -105,7 +105,7 @@ def breaks(released: dict[str, Any], current: dict[str, Any]) -> dict[str, str]:
     for path in sorted(old.public, key=lambda path: (path in new.public, -len(path))):
         old.public[path]["label"] = new.public.get(path, {})["label"] = path
     found = {}
-    paths = [path for path in old.public if not path.startswith("kontiki_api::")]
+    paths = [path for path in old.public if not path.startswith(("kontiki_api::", "kontiki_host::"))]
     for path in paths:
         if path not in new.public:
             found[path] = "removed"

@@ -11,7 +11,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-CRATES = ["kontiki_proto", "kontiki_store", "kontiki_client", "kontiki_api"]
+#: The released crates, and those whose items they expose.
+CRATES = ["kontiki_proto", "kontiki_store", "kontiki_client", "kontiki_api", "kontiki_host"]
 #: Checks only the store and the client, with the features of the lint, whose dependencies it therefore shares.
 CHECK = "cargo check --locked --workspace --features kontiki-store/simulation --test simulation --example deployment"
 #: Cargo's `compiler-artifact` messages.
@@ -35,7 +36,7 @@ def find_library(dependency: dict[str, Any], artifacts: Artifacts) -> Path:
 
 
 def document(source: Path, artifacts: Artifacts, output: Path) -> None:
-    """Writes CRATE.json for each of CRATES into `output`, along with intermediate files."""
+    """Writes CRATE.json for each of CRATES that exists into `output`, along with intermediate files."""
     metadata = json.loads(subprocess.check_output(["cargo", "metadata", "--no-deps", "--format-version=1"], cwd=source))
     packages = {package["name"].replace("-", "_"): package for package in metadata["packages"]}
     checked = {artifact["package_id"] for artifact in artifacts}
@@ -64,7 +65,7 @@ def document(source: Path, artifacts: Artifacts, output: Path) -> None:
 
     run("kontiki_proto", "rustc", *arguments("kontiki_proto", "build"))
     run("kontiki_proto", str(output / "build"))
-    for crate in CRATES:
+    for crate in (name for name in CRATES if name in packages):
         unstable = ["-Zunstable-options", "--output-format=json", "--document-hidden-items"]
         run(crate, "rustdoc", *unstable, *arguments(crate), RUSTC_BOOTSTRAP="1")
 
@@ -72,7 +73,7 @@ def document(source: Path, artifacts: Artifacts, output: Path) -> None:
 def of_tree(source: Path, artifacts: Artifacts) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as output:
         document(source, artifacts, Path(output))
-        return {crate: json.loads(Path(output, f"{crate}.json").read_bytes()) for crate in CRATES}
+        return {path.stem: json.loads(path.read_bytes()) for path in sorted(Path(output).glob("kontiki_*.json"))}
 
 
 def of_commit(commit: str, artifacts: Artifacts) -> Any:
