@@ -80,7 +80,8 @@ def lint_python() -> Results:
     tools = shlex.quote(output("tools/client-tools.sh"))
     lint = 'python3 -m ruff check --no-cache && python3 -m ruff format --no-cache --check && python3 -m mypy --cache-dir="$cache"'
     enter = f'export PYTHONPATH={tools} PYTHONDONTWRITEBYTECODE=1 && cache="$CARGO_TARGET_DIR/mypy" && cd'
-    return commands(f"{enter} clients/python && python3 hatch_build.py && {lint}", f"{enter} tools/test && {lint}")
+    of_tools = (f"{enter} tools/{directory} && {lint}" for directory in ("test", "bench"))
+    return commands(f"{enter} clients/python && python3 hatch_build.py && {lint}", *of_tools)
 
 
 def unit_tests() -> Results:
