@@ -114,5 +114,12 @@ fn confined_user_changes_only_the_projects_objects(host: &Host) -> Result<()> {
     run(host, "compose up -p other -n default -f external.yaml")?;
     expect(host, PURGE, "data kept: deployment.apps/reader uses it")?;
     run(host, "compose down -p other -n default")?;
+    let pod = "{restartPolicy: Never, containers: [{name: a, image: 'tiny:1'}], \
+        volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]}";
+    let spec = format!("{{schedule: '@daily', suspend: true, jobTemplate: {{spec: {{template: {{spec: {pod}}}}}}}}}");
+    host.write("backup.yaml", format!("apiVersion: batch/v1\nkind: CronJob\nmetadata: {{name: backup}}\nspec: {spec}"))?;
+    run(host, "apply -f backup.yaml")?;
+    expect(host, PURGE, "data kept: cronjob.batch/backup uses it")?;
+    run(host, "delete -f backup.yaml")?;
     expect(host, PURGE, "data deleted")
 }

@@ -140,9 +140,10 @@ impl Stack {
 
     /// A workload or pod that mounts the claim. Deleting the claim would destroy its data as soon as that pod stops.
     async fn user_of(&self, claim: &Object) -> Result<Option<String>> {
-        for key in WORKLOADS.iter().chain(&[resources::STATEFUL_SETS, resources::PODS]) {
+        for key in WORKLOADS.iter().chain(&[resources::STATEFUL_SETS, resources::CRON_JOBS, resources::PODS]) {
             for object in self.session.list(&Target::all(&ResourceType::builtin(key), &self.session.namespace)).await?.items {
-                let spec = object.value.pointer("/spec/template/spec").unwrap_or(&object.value["spec"]);
+                let owner = object.value.pointer("/spec/jobTemplate").unwrap_or(&object.value);
+                let spec = owner.pointer("/spec/template/spec").unwrap_or(&owner["spec"]);
                 if items(&spec["volumes"]).iter().any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim.name()) {
                     return Ok(Some(object.reference()));
                 }
