@@ -83,9 +83,7 @@ struct Container<'a> {
 impl Container<'_> {
     async fn upload(&self, source: &str, destination: &str, no_preserve: bool) -> Result<()> {
         let path = std::fs::canonicalize(source).with_context(|| format!("read {source}"))?;
-        // In an image without `test`, only a trailing slash marks a directory.
-        let is_directory = destination.ends_with('/')
-            || self.execute(&["test", "-d", destination], empty(), None).await.is_ok_and(|code| code == 0);
+        let is_directory = destination.ends_with('/') || self.is_directory(destination).await?;
         let (directory, name) = if is_directory { (destination, split_name(source).1) } else { split_name(destination) };
         let mut command = vec!["tar", "-xmf", "-", "-C", directory];
         if no_preserve {
@@ -98,6 +96,10 @@ impl Container<'_> {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).with_context(|| format!("read {source}")),
             _ => check_tar(result),
         }
+    }
+
+    async fn is_directory(&self, path: &str) -> Result<bool> {
+        directory_test(self.execute(&["test", "-d", path], empty(), None).await)
     }
 
     async fn download(&self, source: &str, destination: PathBuf) -> Result<()> {
@@ -137,8 +139,32 @@ impl Container<'_> {
     }
 }
 
+/// Interprets the result of `test -d`. In an image without `test`, only a trailing slash marks a directory.
+fn directory_test(result: Result<i32>) -> Result<bool> {
+    match result {
+        Ok(0) => Ok(true),
+        Ok(1 | 126 | 127) => Ok(false),
+        Ok(code) => bail!("`test -d` in the container exited with code {code}"),
+        Err(error) if ["executable file", "not found"].iter().all(|part| format!("{error:#}").contains(part)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
 fn check_tar(result: Result<i32>) -> Result<()> {
     let code = result.context("run `tar` in the container")?;
     ensure!(code == 0, "`tar` in the container exited with code {code}");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interrupted_directory_test_fails_the_copy() {
+        let failed = |message: &'static str| directory_test(Err(anyhow::anyhow!(message))).ok();
+        assert_eq!(failed("exec: \"test\": executable file not found in $PATH"), Some(false));
+        assert_eq!(failed("the connection ended before the command did"), None);
+        assert_eq!([0, 1, 137].map(|code| directory_test(Ok(code)).ok()), [Some(true), Some(false), None]);
+    }
 }
