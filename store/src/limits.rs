@@ -78,12 +78,12 @@ pub const RECENT_EVENTS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// not delay heartbeats.
 pub const IN_PLACE_KEYS_MAX: usize = 2000;
 
-/// Maximum number of keys in each of the two generations of the latest-version lookup cache. Enough for the keys compared by many
-/// concurrent transactions.
-pub const LOOKUPS_MAX: usize = 512;
+/// Maximum number of keys in each of the two generations of the latest-version lookup cache. Enough for the Leases of a large
+/// cluster's nodes.
+pub const LOOKUPS_MAX: usize = 7000;
 
 /// Bytes in each of the two generations of the lookup cache. Each may exceed this by one value.
-pub const LOOKUPS_BYTES_MAX: usize = 128 * 1024;
+pub const LOOKUPS_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Initial number of keys in a span, a key range with a cached count. A paginated list scans about this many keys beyond its
 /// page, and sums span counts for the rest.

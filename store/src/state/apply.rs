@@ -295,7 +295,7 @@ impl<'a> Writer<'a> {
     /// Writes a version of a key; `version` 0 is a tombstone. If a transaction both deletes and puts a key, in either order, the
     /// writes merge into one event at the position of the first.
     pub(super) fn write(&mut self, kv: KeyValue, previous: Option<KeyValue>) {
-        self.memory.lookups.forget(&kv.key);
+        self.memory.lookups.written(&kv);
         // Nearly every key has one version in a batch.
         let versions = self.overlay.entry(kv.key.clone()).or_insert_with(|| Vec::with_capacity(1));
         let replaced = versions.pop_if(|pending| pending.kv.mod_revision == kv.mod_revision);

@@ -1,4 +1,4 @@
-//! A cache of recent database lookups of keys that have not changed since.
+//! A cache of the latest versions of keys that were recently looked up in the database.
 //!
 //! A transaction compares a key and then writes it, and many transactions compare the same key: creating any namespaced object
 //! checks that its namespace still exists. Without the cache the database would search all of its tables each time.
@@ -10,6 +10,10 @@ use kontiki_proto::mvccpb::KeyValue;
 
 use crate::limits::{LOOKUPS_BYTES_MAX, LOOKUPS_MAX};
 
+/// The bounds of the writes that [`Lookups::written`] keeps.
+const REWRITTEN_VERSION_MIN: i64 = 3;
+const REWRITTEN_BYTES_MAX: usize = 1024;
+
 type Found = HashMap<Bytes, Option<KeyValue>, ahash::RandomState>;
 
 /// Caches the latest version of keys, or their absence, in two generations. When the newer generation is full, it replaces the
@@ -18,7 +22,7 @@ type Found = HashMap<Bytes, Option<KeyValue>, ahash::RandomState>;
 pub struct Lookups {
     newer: Found,
     older: Found,
-    /// Bytes inserted into the newer generation.
+    /// Bytes in the newer generation.
     bytes: usize,
 }
 
@@ -43,9 +47,24 @@ impl Lookups {
 
     /// Invalidates a key that is about to change.
     pub fn forget(&mut self, key: &Bytes) {
-        if self.newer.remove(key).is_none() {
-            self.older.remove(key);
+        self.remove(key);
+    }
+
+    /// Records a write. A cached key stays cached if it is small and rewritten repeatedly, like a node's Lease. Such a key has
+    /// versions in every table, which makes it the most expensive to look up.
+    pub(super) fn written(&mut self, kv: &KeyValue) {
+        if let Some(key) = self.remove(&kv.key)
+            && kv.version >= REWRITTEN_VERSION_MIN
+            && kv.value.len() <= REWRITTEN_BYTES_MAX
+        {
+            self.keep(key.clone(), Some(KeyValue { key, value: Bytes::copy_from_slice(&kv.value), ..*kv }));
         }
+    }
+
+    /// Returns the cache's copy of the key, if it was cached.
+    fn remove(&mut self, key: &Bytes) -> Option<Bytes> {
+        let newer = self.newer.remove_entry(key).inspect(|(key, found)| self.bytes -= size(key, found.as_ref()));
+        newer.or_else(|| self.older.remove_entry(key)).map(|(key, _)| key)
     }
 
     fn keep(&mut self, key: Bytes, found: Option<KeyValue>) {
@@ -53,9 +72,13 @@ impl Lookups {
             self.older = std::mem::take(&mut self.newer);
             self.bytes = 0;
         }
-        self.bytes += key.len() + found.as_ref().map_or(0, |kv| kv.value.len());
+        self.bytes += size(&key, found.as_ref());
         self.newer.insert(key, found);
     }
+}
+
+fn size(key: &Bytes, found: Option<&KeyValue>) -> usize {
+    key.len() + found.map_or(0, |kv| kv.value.len())
 }
 
 #[cfg(test)]
@@ -89,6 +112,17 @@ mod tests {
             lookups.insert(&kv.key, Some(&kv));
         }
         assert_eq!(lookups.newer.len() + lookups.older.len(), 2);
+    }
+
+    #[test]
+    fn write_replaces_or_invalidates_the_cached_version() {
+        for (version, length, stays) in [(9, 10, true), (1, 10, false), (0, 0, false), (9, REWRITTEN_BYTES_MAX + 1, false)] {
+            let mut lookups = Lookups::default();
+            lookups.insert(&key(0), Some(&KeyValue { value: "old".into(), ..KeyValue::default() }));
+            let kv = KeyValue { key: key(0), version, value: vec![1; length].into(), ..KeyValue::default() };
+            lookups.written(&kv);
+            assert_eq!(lookups.get(&key(0)), stays.then_some(Some(kv)), "version {version}, {length} bytes");
+        }
     }
 
     #[test]
