@@ -14,6 +14,7 @@ use std::{
 };
 
 use ahash::AHashMap;
+use compact_str::CompactString;
 
 pub use self::{
     assumed::Assumed,
@@ -24,7 +25,7 @@ use self::{index::PodIndex, storage::Selected};
 use crate::{
     devices::Inventory,
     model::{
-        Labels, Node, Pod, ZONE,
+        HOSTNAME, Labels, Node, Pod, ZONE,
         requests::Requests,
         storage::{Attachment, Claim, CsiDriver, CsiNode, StorageCapacity, StorageClass, Volume},
         workload::{DisruptionBudget, Workload},
@@ -47,13 +48,47 @@ pub struct NodeInfo {
     pub scored: (i64, i64),
     /// Increases with every change to the node or its pods.
     pub generation: u64,
+    topology: Topology,
+}
+
+/// The labels of the default spread constraints. Each cycle reads them for hundreds of nodes, so they are stored inline.
+#[derive(Clone, Debug)]
+struct Topology {
+    hostname: Option<CompactString>,
+    zone: Option<CompactString>,
+}
+
+impl Topology {
+    fn of(node: &Node) -> Self {
+        let label = |key| node.metadata.labels.get(key).map(CompactString::new);
+        Self { hostname: label(HOSTNAME), zone: label(ZONE) }
+    }
 }
 
 impl NodeInfo {
     /// A node without pods.
     pub fn new(node: Arc<Node>) -> Self {
         let requested = Requests::default();
-        Self { node, pods: Vec::new(), with_affinity: 0, with_ports: 0, requested, scored: (0, 0), generation: 0 }
+        Self {
+            topology: Topology::of(&node),
+            node,
+            pods: Vec::new(),
+            with_affinity: 0,
+            with_ports: 0,
+            requested,
+            scored: (0, 0),
+            generation: 0,
+        }
+    }
+
+    /// The node's domain for a topology key: the value of that label.
+    #[must_use]
+    pub fn domain(&self, key: &str) -> Option<&str> {
+        match key {
+            HOSTNAME => self.topology.hostname.as_deref(),
+            ZONE => self.topology.zone.as_deref(),
+            _ => self.node.metadata.labels.get(key).map(String::as_str),
+        }
     }
 
     /// Adds a pod and updates the totals.
@@ -220,7 +255,7 @@ impl Cluster {
         self.count_images(&name, -1);
         if let Some(before) = self.node(&name) {
             self.order_is_stale |= before.node.metadata.labels.get(ZONE) != node.metadata.labels.get(ZONE);
-            self.change(&name, |info| info.node = node);
+            self.change(&name, |info| (info.topology, info.node) = (Topology::of(&node), node));
         } else {
             let mut info = NodeInfo::new(node);
             self.pods_on_unknown_nodes.remove(&name).into_iter().flatten().for_each(|pod| info.add(pod));
@@ -270,7 +305,7 @@ impl Cluster {
         }
         let mut zones: BTreeMap<&str, Vec<(&str, usize)>> = BTreeMap::new();
         for (slot, info) in self.slots.iter().enumerate().filter_map(|(slot, info)| Some((slot, info.as_ref()?))) {
-            let zone = info.node.metadata.labels.get(ZONE).map_or("", String::as_str);
+            let zone = info.domain(ZONE).unwrap_or_default();
             zones.entry(zone).or_default().push((info.name(), slot));
         }
         zones.values_mut().for_each(|nodes| nodes.sort_unstable());

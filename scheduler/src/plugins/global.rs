@@ -65,7 +65,7 @@ impl<'a> Global<'a> {
     /// Adds one node's results, or subtracts them if `sign` is -1. Call [`Global::settle`] afterwards.
     pub fn add(&mut self, subject: &PodContext, info: &'a NodeInfo, local: &Local, sign: i64) {
         let labels = &info.node.metadata.labels;
-        let value = |key: &str| labels.get(key).map(String::as_str);
+        let value = |key: &str| info.domain(key);
         for (domains, counts, constraints, soft) in
             [(&mut self.hard, &local.hard, &subject.hard, false), (&mut self.soft, &local.soft, &subject.soft, true)]
         {

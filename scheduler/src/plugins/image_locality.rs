@@ -30,8 +30,8 @@ pub fn score(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> i64 {
     let nodes = cluster.len().max(1) as f64;
     let there = |name: &String| {
         let name = whole_name(name);
-        let known = info.node.status.images.iter().any(|image| image.names.contains(&name));
-        let (bytes, spread) = cluster.image(&name).filter(|_| known)?;
+        let (bytes, spread) = cluster.image(&name)?;
+        info.node.status.images.iter().find(|image| image.names.contains(&name))?;
         Some((bytes as f64 * spread as f64 / nodes) as i64)
     };
     let sum: i64 = pod.spec.images.iter().filter_map(there).sum();

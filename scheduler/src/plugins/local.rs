@@ -102,7 +102,8 @@ impl Local {
         Self::evaluate(subject, info, cluster, true)
     }
 
-    /// Like [`Local::of`], but does not count the pods of a node that is not among [`PodContext::related_nodes`].
+    /// Like [`Local::of`], but does not count the pods of a node that is not among [`PodContext::related_nodes`]. Its
+    /// `soft` and `anti` are empty.
     #[must_use]
     pub fn evaluate(subject: &PodContext, info: &NodeInfo, cluster: &Cluster, is_related: bool) -> Self {
         let pod = &*subject.pod;
@@ -124,10 +125,11 @@ impl Local {
             let (taints, affinity) = (taint_toleration::score(pod, info), node_affinity::score(pod, info));
             local.scores = Scores { taints, affinity, devices, settled };
         }
-        let empty = (!is_related).then(|| NodeInfo::new(Arc::clone(&info.node)));
-        let info = empty.as_ref().unwrap_or(info);
-        local.hard = pod_topology_spread::counts(pod, &subject.hard, true, info);
-        local.soft = pod_topology_spread::counts(pod, &subject.soft, subject.soft_wants_all, info);
+        local.hard = pod_topology_spread::counts(pod, &subject.hard, true, info, if is_related { &info.pods } else { &[] });
+        if !is_related {
+            return local;
+        }
+        local.soft = pod_topology_spread::counts(pod, &subject.soft, subject.soft_wants_all, info, &info.pods);
         inter_pod_affinity::count_matches(pod, info, cluster, &mut local);
         let claims: Vec<&str> = subject.exclusive_claims.iter().map(String::as_str).collect();
         local.exclusive = volume_restrictions::uses(&claims, &pod.metadata.namespace, info);

@@ -2,8 +2,9 @@
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints/>
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
+use ahash::AHashSet;
 use kontiki_api::selector::{LabelSelector, Requirement};
 
 use super::{
@@ -51,27 +52,31 @@ fn default_selector(pod: &Pod, cluster: &Cluster) -> LabelSelector {
     LabelSelector::new(requirements.cloned().collect())
 }
 
-/// Counts a node's matching pods per constraint; `None` if the node is not eligible.
-pub fn counts(pod: &Pod, constraints: &[SpreadConstraint], wants_all: bool, info: &NodeInfo) -> Vec<Option<i64>> {
-    let labels = &info.node.metadata.labels;
-    let has = |constraint: &SpreadConstraint| labels.contains_key(&constraint.topology_key);
+/// Counts a node's matching `pods` per constraint; `None` if the node is not eligible.
+pub fn counts(
+    pod: &Pod,
+    constraints: &[SpreadConstraint],
+    wants_all: bool,
+    info: &NodeInfo,
+    pods: &[Arc<Pod>],
+) -> Vec<Option<i64>> {
+    let has = |constraint: &SpreadConstraint| info.domain(&constraint.topology_key).is_some();
     if wants_all && !constraints.iter().all(has) {
         return vec![None; constraints.len()];
     }
     let count = |constraint: &SpreadConstraint| {
         let counts = has(constraint) && constraint.counts(pod, &info.node);
-        counts.then(|| matching(info, &constraint.selector, &pod.metadata.namespace))
+        counts.then(|| matching(pods, &constraint.selector, &pod.metadata.namespace))
     };
     constraints.iter().map(count).collect()
 }
 
-/// Counts the node's pods in `namespace` that match `selector`, excluding terminating pods.
-fn matching(info: &NodeInfo, selector: &LabelSelector, namespace: &str) -> i64 {
+/// Counts the pods in `namespace` that match `selector`, excluding terminating pods.
+fn matching(pods: &[Arc<Pod>], selector: &LabelSelector, namespace: &str) -> i64 {
     if selector.is_empty() {
         return 0;
     }
-    let own =
-        info.pods.iter().filter(|other| other.metadata.deletion_timestamp.is_none() && other.metadata.namespace == namespace);
+    let own = pods.iter().filter(|other| other.metadata.deletion_timestamp.is_none() && other.metadata.namespace == namespace);
     i64::try_from(own.filter(|other| selector.matches(&other.metadata.labels)).count()).unwrap_or(i64::MAX)
 }
 
@@ -89,10 +94,10 @@ pub fn fewest(domains: &[Domains<'_>], constraints: &[SpreadConstraint]) -> Vec<
 pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Option<Rejection> {
     const REASON: &str = "node(s) didn't match pod topology spread constraints";
     for (index, constraint) in subject.hard.iter().enumerate() {
-        let Some(value) = info.node.metadata.labels.get(&constraint.topology_key) else {
+        let Some(value) = info.domain(&constraint.topology_key) else {
             return Some(Rejection::unresolvable(NAME, format!("{REASON} (missing required label)")));
         };
-        let there = global.hard[index].get(value.as_str()).map_or(0, |domain| domain.pods);
+        let there = global.hard[index].get(value).map_or(0, |domain| domain.pods);
         let own = i64::from(constraint.selector.matches(&subject.pod.metadata.labels));
         // Without eligible nodes there is no minimum, and so no skew.
         if there.saturating_add(own).saturating_sub(global.fewest[index]) > constraint.max_skew {
@@ -107,16 +112,15 @@ pub fn scores(global: &Global<'_>, subject: &PodContext, fitting: &[(&NodeInfo, 
     if subject.soft.is_empty() {
         return None;
     }
-    let left_out = |info: &NodeInfo| {
-        subject.soft_wants_all && !subject.soft.iter().all(|one| info.node.metadata.labels.contains_key(&one.topology_key))
-    };
+    let left_out =
+        |info: &NodeInfo| subject.soft_wants_all && !subject.soft.iter().all(|one| info.domain(&one.topology_key).is_some());
     let counted: Vec<bool> = fitting.iter().map(|(info, _)| !left_out(info)).collect();
     let weight = |constraint: &SpreadConstraint| {
         let nodes = || fitting.iter().zip(&counted).filter(|(_, counted)| **counted).map(|((info, _), _)| *info);
         let domains = if constraint.topology_key == HOSTNAME {
             nodes().count()
         } else {
-            nodes().map(|info| info.node.metadata.labels.get(&constraint.topology_key)).collect::<BTreeSet<_>>().len()
+            nodes().map(|info| info.domain(&constraint.topology_key)).collect::<AHashSet<_>>().len()
         };
         (domains as f64 + 2.0).ln()
     };
@@ -124,11 +128,11 @@ pub fn scores(global: &Global<'_>, subject: &PodContext, fitting: &[(&NodeInfo, 
     let raw = |(info, local): &(&NodeInfo, &Local)| {
         let mut score = 0.0;
         for (index, constraint) in subject.soft.iter().enumerate() {
-            let Some(value) = info.node.metadata.labels.get(&constraint.topology_key) else { continue };
+            let Some(value) = info.domain(&constraint.topology_key) else { continue };
             let pods = if constraint.topology_key == HOSTNAME {
-                local.soft[index].unwrap_or(0)
+                local.soft.get(index).copied().flatten().unwrap_or(0)
             } else {
-                global.soft[index].get(value.as_str()).map_or(0, |domain| domain.pods)
+                global.soft[index].get(value).map_or(0, |domain| domain.pods)
             };
             score += pods as f64 * weights[index] + (constraint.max_skew - 1) as f64;
         }
