@@ -8,7 +8,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll, Waker},
     time::Duration,
@@ -31,6 +31,8 @@ struct Counts {
     begun: AtomicUsize,
     answered: AtomicUsize,
     ended: AtomicUsize,
+    /// See [`RequestExecutor::should_yield`].
+    has_streamed: AtomicBool,
 }
 
 /// Tracks one request. It is executing until its response is ready, and keeps the connection active until the guard is dropped.
@@ -51,6 +53,14 @@ impl RequestExecutor {
     fn is_alone(&self) -> bool {
         let answered = self.0.answered.load(Ordering::Relaxed);
         self.0.begun.load(Ordering::Relaxed).saturating_sub(answered) <= 1
+    }
+
+    /// Whether one of several open responses has streamed data since the last call. The others often have data at the same
+    /// moment, and share the write if the connection's task lets them run first.
+    #[must_use]
+    pub fn should_yield(&self) -> bool {
+        self.0.has_streamed.swap(false, Ordering::Relaxed)
+            && self.0.begun.load(Ordering::Relaxed) > self.0.ended.load(Ordering::Relaxed) + 1
     }
 
     /// Returns once no request has been active for `time`. There is no per-request timer, so this can take up to twice as long.
@@ -83,14 +93,14 @@ impl Drop for RequestGuard {
 /// A response body that keeps its request active until it has been sent.
 pub struct TrackedBody {
     body: Body,
-    _guard: RequestGuard,
+    guard: RequestGuard,
 }
 
 impl TrackedBody {
     /// Marks the request as answered and moves its guard into the response body.
     pub fn wrap(mut turn: RequestGuard, answer: Response<Body>) -> Response<Self> {
         turn.answer();
-        answer.map(|body| Self { body, _guard: turn })
+        answer.map(|body| Self { body, guard: turn })
     }
 }
 
@@ -99,7 +109,11 @@ impl http_body::Body for TrackedBody {
     type Error = BodyError;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        Pin::new(&mut self.body).poll_frame(context)
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        if frame.is_ready() && self.body.size_hint().exact().is_none() {
+            self.guard.calls.0.has_streamed.store(true, Ordering::Relaxed);
+        }
+        frame
     }
 
     fn is_end_stream(&self) -> bool {

@@ -10,6 +10,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    task::Poll,
     time::Duration,
 };
 
@@ -141,8 +142,17 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static
     let stream = CoalescingIo::new(stream);
     let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service);
     tokio::pin!(serving);
+    let mut has_yielded = false;
+    let turns = poll_fn(|context| {
+        has_yielded = calls.should_yield() && !has_yielded;
+        if has_yielded {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        stream.poll_turn(serving.as_mut(), context)
+    });
     tokio::select! {
-        _ = poll_fn(|context| stream.poll_turn(serving.as_mut(), context)) => return,
+        _ = turns => return,
         () = leaving.cancelled() => {}
         () = calls.idle(idle_timeout) => {}
     }

@@ -6,6 +6,7 @@
 //! cache.
 //! <https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>
 
+mod bookmarks;
 mod frames;
 mod history;
 pub mod limit;
@@ -24,6 +25,7 @@ use kontiki_api::{
 use tokio::{sync::mpsc, time::Instant};
 
 use self::{
+    bookmarks::Schedule,
     frames::Frames,
     options::{Options, Start},
 };
@@ -31,7 +33,7 @@ use super::{encode, read};
 use crate::{
     cache::{CachedObject, Change, Event, Interest, ResourceCache, Subscription},
     grpc::EventWriter,
-    limits::{BOOKMARK_PERIOD, WATCH_BATCH, WATCH_QUEUE, watch_batch_delay},
+    limits::{WATCH_BATCH, WATCH_QUEUE, watch_batch_delay},
     negotiate::{self, Form},
     response::{self, Body, Made},
     service::{ApiServer, Call},
@@ -61,6 +63,7 @@ struct Watch {
     is_routing_view: bool,
     frames: Frames,
     bookmarks: bool,
+    bookmark_schedule: Schedule,
     deadline: Instant,
     sender: mpsc::Sender<Bytes>,
     /// Whether each event is sent as its own WebSocket message.
@@ -102,6 +105,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
         fields: options.fields,
         frames: Frames::new(resource, accepted.clone(), encode::include_object(info)?, grpc.clone(), handoff),
         bookmarks: options.bookmarks,
+        bookmark_schedule: Schedule::of((&call.user.name, call.peer)),
         deadline: Instant::now() + options.timeout,
         sender,
         is_socket: socket.is_some(),
@@ -231,8 +235,7 @@ impl Watch {
 
     /// Streams events from the cache. Returns `Ok` if the watcher lags so far that its next event has left the cache's window.
     async fn stream_from_cache(&mut self, subscription: &Subscription) -> Result<(), Ended> {
-        let mut next_bookmark = Instant::now() + BOOKMARK_PERIOD.mul_f64(rand::random_range(0.5..1.0));
-        next_bookmark = next_bookmark.min(self.last_bookmark());
+        let mut next_bookmark = self.bookmark_schedule.next(Instant::now()).min(self.last_bookmark());
         let mut rested = Instant::now();
         let mut due = pin!(tokio::time::sleep_until(self.due(next_bookmark)));
         loop {
@@ -264,7 +267,7 @@ impl Watch {
                     self.frames.bookmark(self.reached, false);
                 }
                 self.send().await?;
-                next_bookmark = now + BOOKMARK_PERIOD;
+                next_bookmark = self.bookmark_schedule.next(now);
                 if now < self.last_bookmark() {
                     next_bookmark = next_bookmark.min(self.last_bookmark());
                 }
