@@ -165,7 +165,13 @@ async fn republish_applies_fs_group_and_keeps_the_mount_on_failure() {
     let wanted = VolumeSpec::inline(&pod, &volume).unwrap();
     let (client, tokens) = (csi.client.clone(), Tokens::default());
     let mount = async |is_refresh| {
-        let access = Access { client: &client, tokens: &tokens, csi: &csi, is_refresh };
+        let access = Access {
+            client: &client,
+            tokens: &tokens,
+            objects: &crate::volumes::objects::Objects::new(client.clone()),
+            csi: &csi,
+            is_refresh,
+        };
         csi.mount(&access, &pod, &wanted, &root.path().join("volumes")).await
     };
     for is_refresh in [false, true] {
@@ -205,7 +211,13 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
     let (client, tokens) = (csi.client.clone(), Tokens::default());
     let volumes = |pod: &str| root.path().join("pods").join(pod).join("volumes");
     let mount = async |pod: &str| {
-        let access = Access { client: &client, tokens: &tokens, csi: &csi, is_refresh: false };
+        let access = Access {
+            client: &client,
+            tokens: &tokens,
+            objects: &crate::volumes::objects::Objects::new(client.clone()),
+            csi: &csi,
+            is_refresh: false,
+        };
         csi.mount(&access, &Pod::default(), &wanted, &volumes(pod)).await
     };
     let requests = || std::mem::take(&mut *driver.calls.lock());

@@ -308,7 +308,7 @@ impl Worker {
     }
 
     pub(super) fn access(&self, is_refresh: bool) -> Access<'_> {
-        Access { client: &self.options.client, tokens: &self.tokens, csi: &self.drivers.csi, is_refresh }
+        Access { client: &self.options.client, tokens: &self.tokens, objects: &self.objects, csi: &self.drivers.csi, is_refresh }
     }
 
     /// Brings the volumes of a running pod up to date.

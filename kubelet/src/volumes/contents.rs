@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use base64::{Engine, engine::general_purpose::STANDARD};
 use k8s_openapi::api::core::v1::{Container, DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection};
 use kontiki_api::resources::{CONFIG_MAPS, ResourceKey, SECRETS};
-use serde_json::Value;
 
 use super::{
     Access,
@@ -68,9 +66,9 @@ struct Keys<'a> {
 
 async fn object(access: &Access<'_>, pod: &Pod, kind: ResourceKey, name: &str, keys: Keys<'_>) -> Result<Entries, String> {
     let what = if kind == SECRETS { "secret" } else { "configmap" };
-    let found: Result<Value, _> = access.client.get(kind, model::namespace(pod), name).await;
-    let data = match found {
-        Ok(object) => bytes_of(&object, kind == SECRETS),
+    let reference = (kind, model::namespace(pod).to_owned(), name.to_owned());
+    let data = match access.objects.contents(&reference, access.is_refresh).await {
+        Ok(contents) => contents,
         Err(error) if error.is_not_found() && keys.optional => BTreeMap::new(),
         Err(error) if error.is_not_found() => return Err(format!("{what} \"{name}\" not found")),
         Err(error) => return Err(error.to_string()),
@@ -92,19 +90,6 @@ async fn object(access: &Access<'_>, pod: &Pod, kind: ResourceKey, name: &str, k
         }
     }
     Ok(entries)
-}
-
-/// Contents of a ConfigMap or Secret by key.
-pub fn bytes_of(object: &Value, secret: bool) -> BTreeMap<String, Vec<u8>> {
-    let decode = |text: &str| STANDARD.decode(text).unwrap_or_default();
-    let fields = |name: &str| object[name].as_object().into_iter().flatten();
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let plain = fields("data").map(|(key, value)| {
-        let contents = if secret { decode(&text(value)) } else { text(value).into_bytes() };
-        (key.clone(), contents)
-    });
-    let binary = fields("binaryData").map(|(key, value)| (key.clone(), decode(&text(value))));
-    plain.chain(binary).collect()
 }
 
 fn downward(pod: &Pod, items: &[DownwardAPIVolumeFile], default: Option<i32>, sources: &Sources) -> Result<Entries, String> {

@@ -63,6 +63,7 @@ pub struct Access<'a> {
     pub client: &'a Client,
     /// Cache of ServiceAccount tokens.
     pub tokens: &'a Tokens,
+    pub objects: &'a objects::Objects,
     pub csi: &'a Csi,
     /// Whether this is a refresh for a running pod instead of the initial setup.
     pub is_refresh: bool,
@@ -349,7 +350,7 @@ pub fn pod_folder(root: &Path, pod: &Pod) -> PathBuf {
 
 /// Contents of a Secret by key.
 pub fn secret_bytes(secret: &serde_json::Value) -> BTreeMap<String, Vec<u8>> {
-    contents::bytes_of(secret, true)
+    objects::bytes_of(secret, true)
 }
 
 #[cfg(test)]
@@ -394,7 +395,13 @@ mod tests {
     async fn empty_projected_source_is_ignored() {
         let (root, client, tokens) = (tempfile::tempdir().unwrap(), testing::client(&[]), Tokens::default());
         let csi = Csi::without_drivers(&client, root.path());
-        let access = Access { client: &client, tokens: &tokens, csi: &csi, is_refresh: false };
+        let access = Access {
+            client: &client,
+            tokens: &tokens,
+            objects: &objects::Objects::new(client.clone()),
+            csi: &csi,
+            is_refresh: false,
+        };
         let volumes = json!([{"name": "trust", "projected": {"sources": [{}]}}]);
         let containers = json!([{"name": "a", "volumeMounts": [{"name": "trust", "mountPath": "/a"}]}]);
         let pod: Pod = serde_json::from_value(json!({"spec": {"containers": containers, "volumes": volumes}})).unwrap();
@@ -418,7 +425,8 @@ mod tests {
         let tokens = Tokens::default();
         let prepare = async |client: &Client, colour: &str, is_refresh| {
             let csi = Csi::without_drivers(client, root.path());
-            let access = Access { client, tokens: &tokens, csi: &csi, is_refresh };
+            let access =
+                Access { client, tokens: &tokens, objects: &objects::Objects::new(client.clone()), csi: &csi, is_refresh };
             prepare(&access, &pod(colour), root.path(), &Sources::default()).await
         };
         let (there, gone) = (testing::client(&[(CONFIG_MAPS, "n", "c", json!({"data": {"key": "1"}}))]), testing::client(&[]));

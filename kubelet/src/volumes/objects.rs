@@ -1,7 +1,7 @@
 //! Watches the ConfigMaps and Secrets that pods reference, and notifies the pod workers of changes.
 //!
 //! Each object is watched by name, because a node is only authorized to read the objects that its pods reference. Object contents
-//! are fetched on demand.
+//! are fetched on demand, and reused for refreshes while the watch shows the same version.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,14 +11,19 @@ use std::{
     },
 };
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_api::resources::{CONFIG_MAPS, ResourceKey, SECRETS};
+use kontiki_api::{
+    object::meta,
+    resources::{CONFIG_MAPS, ResourceKey, SECRETS},
+};
 use kontiki_client::{
-    Client,
+    Client, Error,
     reflector::{Reflector, ReflectorOptions},
 };
 use parking_lot::Mutex;
 use serde::Deserialize;
+use serde_json::Value;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -26,13 +31,26 @@ use crate::pods::{environment, model};
 
 /// Maximum number of watched objects per node. Further ones are polled once a minute.
 const WATCHES_MAX: usize = 400;
+/// Larger contents are not kept in memory, and are fetched for each refresh.
+const CACHED_BYTES_MAX: usize = 64 << 10;
 
 /// Identifies an object by resource, namespace and name.
 pub type Reference = (ResourceKey, String, String);
 
-/// Discards the object's contents, since only change events matter.
+/// The data of a ConfigMap or Secret, by key.
+pub type Contents = BTreeMap<String, Vec<u8>>;
+
+/// What a watch keeps of its object.
 #[derive(Deserialize)]
-struct Changed {}
+struct Versioned {
+    metadata: Version,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Version {
+    resource_version: String,
+}
 
 /// A pod worker's subscription to changes.
 #[derive(Clone, Default)]
@@ -52,6 +70,9 @@ impl Subscriber {
 
 struct Watch {
     users: Arc<Mutex<BTreeMap<String, Subscriber>>>,
+    latest: Reflector<Versioned>,
+    /// The resource version and the contents that were last fetched.
+    fetched: Option<(String, Contents)>,
     cancel: CancellationToken,
 }
 
@@ -97,6 +118,28 @@ impl Objects {
         }
     }
 
+    /// An object's contents. A watch can lag, so only a refresh relies on it; a starting pod gets the latest version.
+    pub async fn contents(&self, reference: &Reference, is_refresh: bool) -> Result<Contents, Error> {
+        if is_refresh && let Some(contents) = self.unchanged(reference) {
+            return Ok(contents);
+        }
+        let (key, namespace, name) = reference;
+        let found = self.client.get::<Value>(*key, namespace, name).await;
+        let found = found.map(|object| (meta::resource_version(&object).to_owned(), bytes_of(&object, *key == SECRETS)));
+        if let Some(watch) = self.followed.lock().get_mut(reference) {
+            let size = |contents: &Contents| contents.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+            watch.fetched = found.as_ref().ok().filter(|(_, contents)| size(contents) <= CACHED_BYTES_MAX).cloned();
+        }
+        found.map(|(_, contents)| contents)
+    }
+
+    fn unchanged(&self, reference: &Reference) -> Option<Contents> {
+        let (followed, (_, namespace, name)) = (self.followed.lock(), reference);
+        let watch = followed.get(reference)?;
+        let (version, contents) = watch.fetched.as_ref()?;
+        (watch.latest.get(namespace, name)?.metadata.resource_version == *version).then(|| contents.clone())
+    }
+
     fn start(&self, (key, namespace, name): &Reference) -> Watch {
         let users: Arc<Mutex<BTreeMap<String, Subscriber>>> = Arc::default();
         let cancel = CancellationToken::new();
@@ -106,13 +149,25 @@ impl Objects {
             field_selector: format!("metadata.name={name}"),
             ..ReflectorOptions::default()
         };
-        let on_change = move |_: &kontiki_client::reflector::Change<Changed>| {
+        let on_change = move |_: &kontiki_client::reflector::Change<Versioned>| {
             shared.lock().values().for_each(Subscriber::notify);
         };
-        // The reflector's cache is unused. Its callbacks continue until the token is cancelled.
-        drop(Reflector::start(self.client.clone(), *key, options, on_change, cancel.clone()));
-        Watch { users, cancel }
+        let latest = Reflector::start(self.client.clone(), *key, options, on_change, cancel.clone());
+        Watch { users, latest, fetched: None, cancel }
     }
+}
+
+/// Contents of a ConfigMap or Secret by key.
+pub fn bytes_of(object: &Value, secret: bool) -> Contents {
+    let decode = |text: &str| STANDARD.decode(text).unwrap_or_default();
+    let fields = |name: &str| object[name].as_object().into_iter().flatten();
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let plain = fields("data").map(|(key, value)| {
+        let contents = if secret { decode(&text(value)) } else { text(value).into_bytes() };
+        (key.clone(), contents)
+    });
+    let binary = fields("binaryData").map(|(key, value)| (key.clone(), decode(&text(value))));
+    plain.chain(binary).collect()
 }
 
 /// The objects that a pod's volumes and environments refer to.
@@ -150,9 +205,31 @@ pub fn references(pod: &Pod) -> BTreeSet<Reference> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use kontiki_client::reflector::ObjectKey;
     use serde_json::json;
 
     use super::*;
+    use crate::testing;
+
+    #[tokio::test]
+    async fn refresh_reuses_contents_only_while_the_watch_shows_their_version() {
+        let object = |version: &str| json!({"metadata": {"resourceVersion": version}, "data": {"key": version}});
+        let serving = |version| testing::client(&[(CONFIG_MAPS, "n", "c", object(version))]);
+        let (mut objects, reference) = (Objects::new(serving("1")), (CONFIG_MAPS, "n".to_owned(), "c".to_owned()));
+        objects.follow("pod", &[reference.clone()].into(), &Subscriber::default());
+        for (stored, watched, is_refresh, expected, why) in [
+            ("1", "1", true, "1", "nothing is cached"),
+            ("2", "1", true, "1", "no request is sent without an event"),
+            ("2", "2", true, "2", "the watch shows a change"),
+            ("3", "2", false, "3", "a starting pod does not wait for the watch"),
+            ("3", "2", true, "3", "a lagging watch does not revert the volume"),
+        ] {
+            objects.client = serving(stored);
+            let watched = Reflector::fixed([(ObjectKey::new("n", "c"), serde_json::from_value(object(watched)).unwrap())]);
+            objects.followed.lock().get_mut(&reference).unwrap().latest = watched;
+            assert_eq!(objects.contents(&reference, is_refresh).await.unwrap()["key"], expected.as_bytes(), "{why}");
+        }
+    }
 
     #[test]
     fn references_cover_volumes_projections_and_env() {
