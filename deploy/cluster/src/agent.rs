@@ -35,6 +35,8 @@ use crate::{
 
 /// Poll interval for the server list and for a pending rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause after a long poll.
+const LONG_POLL_PAUSE: Duration = Duration::from_secs(1);
 /// Interval of the local check whether the certificate is due for renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_BACKOFF_MAX: Duration = Duration::from_secs(10);
@@ -272,26 +274,34 @@ impl Enrolled {
 
     async fn follow_cluster(&self, transport: Arc<HttpsTransport>, rotation: watch::Sender<Option<String>>) {
         let client = Client::new(transport.clone(), &client::user_agent("kubelet"));
+        let mut known = String::new();
         loop {
+            let path = format!("{}?known={known}", protocol::INFO);
             let poll = async {
-                let response = client.request(http::Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await;
+                let response = client.request(http::Method::GET, path, "", Bytes::new()).await;
                 if response.as_ref().is_err_and(|error| error.status().is_some_and(|status| status.code == 401)) {
                     self.is_refused.store(true, Ordering::Relaxed);
                 }
-                self.adopt(serde_json::from_slice(&response?)?, &rotation)
+                let Some(info) = serde_json::from_slice::<Option<Info>>(&response?)? else { return Ok(LONG_POLL_PAUSE) };
+                known.clone_from(&info.digest);
+                self.adopt(info, &rotation).map(|()| POLL_INTERVAL)
             };
             // Log at debug level only, because the kubelet already reports an unreachable API server.
             let polled = poll.await.inspect_err(|error| tracing::debug!("cannot update the list of servers: {error:#}"));
             if polled.as_ref().is_err_and(|error| format!("{error:#}").contains("UnknownIssuer")) {
                 tracing::warn!("this machine does not trust the servers' CA; {}", self.options.rejoin_hint());
             }
-            if self.state.get().epoch > 0 && (polled.is_err() || self.needs_join_url.load(Ordering::Relaxed)) {
+            let is_unsettled = polled.is_err() || self.needs_join_url.load(Ordering::Relaxed);
+            if is_unsettled {
+                known.clear();
+            }
+            if is_unsettled && self.state.get().epoch > 0 {
                 self.needs_join_url.store(self.check_join_url(&rotation).await.unwrap_or(false), Ordering::Relaxed);
             }
             if let Err(error) = transport.set_servers(&self.server_urls()) {
                 tracing::warn!("cannot update the list of servers: {error}");
             }
-            sleep_with_jitter(POLL_INTERVAL).await;
+            sleep_with_jitter(polled.unwrap_or(POLL_INTERVAL)).await;
         }
     }
 

@@ -85,6 +85,10 @@ pub struct Info {
     /// Identifies the stage of a rotation of the CAs, while one is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_step: Option<String>,
+    /// Changes with every field except `ca` and `time`. A node that sends it as `known=` makes a long poll, whose response is
+    /// `null`. Empty from a server that does not support that.
+    #[serde(default)]
+    pub digest: String,
 }
 
 /// A node's claim to a name.

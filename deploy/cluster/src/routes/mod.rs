@@ -1,7 +1,9 @@
 //! The server side of the [`protocol`].
 
 mod backups;
+mod info;
 mod join;
+mod long_poll;
 mod members;
 mod rate_limit;
 mod revocations;
@@ -11,7 +13,6 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use anyhow::Result;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use futures::future::BoxFuture;
-use jiff::Timestamp;
 use kontiki_api::{revocation::PATH as REVOCATIONS, status::Status};
 use kontiki_apiserver::service::{Call, ExtraRoutes};
 use kontiki_pki::Authority;
@@ -20,13 +21,14 @@ use kontiki_store::kv::Kv;
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
+use tokio::sync::watch;
 
 pub(super) use self::members::of_store;
 use self::rate_limit::RateLimit;
 use crate::{
     ca_rotation::requests as ca_rotation,
     encryption, keys,
-    protocol::{self, Info, ServerStatus},
+    protocol::{self, ServerStatus},
     server::Running,
     tasks,
 };
@@ -40,29 +42,18 @@ pub(super) const PUBLIC_PATHS: [&str; 3] = [protocol::INFO, protocol::JOIN, prot
 pub(super) struct Routes {
     running: Arc<Running>,
     failures: Mutex<RateLimit>,
+    info_digest: watch::Receiver<String>,
 }
 
 impl Routes {
     pub(super) fn new(running: Arc<Running>) -> Self {
-        Self { running, failures: Mutex::default() }
+        Self { info_digest: info::watch_digest(Arc::clone(&running)), running, failures: Mutex::default() }
     }
 
     /// Reads the node CA for each use, because a rotation replaces it.
     fn node_ca(&self) -> Result<Authority> {
         let _guard = self.running.server.lock_keys()?;
         Authority::read(&self.running.server.options.pki(), keys::NODE_CA)
-    }
-
-    fn info(&self) -> Result<Info> {
-        let voters = of_store(&self.running).into_iter().filter(|member| !member.is_learner);
-        Ok(Info {
-            ca: self.running.server.ca_certificate()?,
-            time: Timestamp::now(),
-            epoch: self.running.server.state.get().epoch,
-            servers: voters.map(|member| member.peer.ip()).collect(),
-            rotation: self.running.rotation.lock().clone(),
-            ca_step: self.running.ca_step.lock().clone(),
-        })
     }
 
     async fn status(&self) -> ServerStatus {
@@ -160,7 +151,7 @@ impl ExtraRoutes for Routes {
     }
 
     fn long_poll(&self, call: &Call) -> Option<BoxFuture<'static, ()>> {
-        self.await_revocation(call)
+        self.await_revocation(call).or_else(|| self.await_info(call))
     }
 
     fn respond<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Value, Status>> {

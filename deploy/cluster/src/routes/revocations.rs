@@ -1,6 +1,6 @@
 //! Revokes a user's certificates, and serves the list of revocations to kubelets.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use futures::future::BoxFuture;
 use jiff::Timestamp;
@@ -22,30 +22,17 @@ use crate::{
     tasks,
 };
 
-/// The longest wait of a long poll. It is below the client's request deadline.
-const POLL_TIMEOUT: Duration = Duration::from_secs(25);
-
 impl Routes {
     /// For a long poll whose client has this server's list, a future that completes when the client should poll again.
     pub(super) fn await_revocation(&self, call: &Call) -> Option<BoxFuture<'static, ()>> {
         if call.info.path != PATH || call.info.method != http::Method::GET {
             return None;
         }
-        let api = self.running.api.server();
-        let (mut list, mut cut_off, shutdown) = (api.revocations.subscribe(), api.storage.cut_off.clone(), api.shutdown.clone());
-        // A server without a leader responds with 503, so that the client fails over.
-        if *cut_off.borrow() || list.borrow().digest() != call.info.parameter("known") {
+        let mut list = self.running.api.server().revocations.subscribe();
+        if list.borrow().digest() != call.info.parameter("known") {
             return None;
         }
-        let timeout = POLL_TIMEOUT.mul_f64(rand::random_range(0.8..1.0));
-        Some(Box::pin(async move {
-            tokio::select! {
-                _ = list.changed() => {}
-                _ = cut_off.wait_for(|cut_off| *cut_off) => {}
-                () = shutdown.cancelled() => {}
-                () = tokio::time::sleep(timeout) => {}
-            }
-        }))
+        self.hold_until(async move { list.changed().await })
     }
 
     /// A linearizable read, so that a kubelet never replaces its list with an older one.

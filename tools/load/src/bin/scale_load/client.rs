@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
-use h2::{RecvStream, client::SendRequest};
+use h2::{Ping, PingPong, RecvStream, client::SendRequest};
 use http::{Method, Request, Uri, header};
 use kontiki_client::grpc::Config;
 use rustls::{
@@ -21,9 +21,12 @@ use rustls::{
 use serde_json::Value;
 use tokio::{net::TcpStream, sync::Mutex, task::AbortHandle, time::timeout};
 use tokio_rustls::TlsConnector;
+use tokio_util::io::InspectReader;
 
 use crate::stats::{SharedStats, Verb};
 
+/// The agent's HTTP/2 keep-alive interval.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The API server's default `--request-timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -324,8 +327,29 @@ impl Client {
         builder.initial_window_size(self.window).initial_connection_window_size(2 * self.window).enable_push(false);
         // A backlog of small watch events must not close the connection.
         builder.data_frame_budget(64 << 20);
-        let (sender, connection) = builder.handshake(tls).await?;
-        Ok(Connection { sender, task: tokio::spawn(connection).abort_handle() })
+        let last_read = Arc::new(parking_lot::Mutex::new(Instant::now()));
+        let shared = Arc::clone(&last_read);
+        let tls = InspectReader::new(tls, move |_: &[u8]| *shared.lock() = Instant::now());
+        let (sender, mut connection) = builder.handshake(tls).await?;
+        let pings = connection.ping_pong().context("the connection cannot send pings")?;
+        let task = tokio::spawn(async move {
+            tokio::select! {
+                _ = connection => {}
+                _ = keep_alive(pings, &last_read) => {}
+            }
+        });
+        Ok(Connection { sender, task: task.abort_handle() })
+    }
+}
+
+/// Pings the server whenever it has been silent for [`KEEP_ALIVE`].
+async fn keep_alive(mut pings: PingPong, last_read: &parking_lot::Mutex<Instant>) -> Result<(), h2::Error> {
+    loop {
+        let silence = last_read.lock().elapsed();
+        match KEEP_ALIVE.checked_sub(silence) {
+            Some(rest) => tokio::time::sleep(rest).await,
+            None => _ = pings.ping(Ping::opaque()).await?,
+        }
     }
 }
 

@@ -132,7 +132,6 @@ impl RunningNode {
         let pods = Arc::new(Pods::new(Arc::clone(&node), !options.no_events));
         let bound = format!("fieldSelector=spec.nodeName%3D{}", node.name);
         tasks.spawn(watch("pods", "/api/v1/pods", &bound).handle(Arc::clone(&pods)));
-        tasks.spawn(Arc::clone(&pods).refresh_volumes());
         tasks.spawn(pods.run());
         tasks.spawn(watch("nodes", NODES, &own).handle(Arc::clone(&node)));
         tasks.spawn(watch("services", "/api/v1/services", "").count());

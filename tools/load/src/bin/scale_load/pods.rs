@@ -5,7 +5,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
-    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -20,9 +19,6 @@ use crate::{
     stats::Verb,
     watch::{Handler, Metadata, Watch},
 };
-
-/// How often the kubelet reads the sources of a pod's volumes again.
-const VOLUME_REFRESH: Duration = Duration::from_secs(60);
 
 pub struct Pods {
     node: Arc<Node>,
@@ -96,19 +92,6 @@ impl Pods {
                     self.requeue(uid, pod.stage);
                     backoff.wait().await;
                 }
-            }
-        }
-    }
-
-    /// Reads each pod's ConfigMap once per interval, spread over that interval.
-    pub async fn refresh_volumes(self: Arc<Self>) {
-        loop {
-            let namespaces: Vec<String> = self.state.lock().pods.values().map(|pod| pod.namespace.clone()).collect();
-            let pause = VOLUME_REFRESH.div_f64(namespaces.len() as f64 + 1.0);
-            tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
-            for namespace in namespaces {
-                drop(self.read_root_ca(&namespace).await);
-                tokio::time::sleep(pause).await;
             }
         }
     }

@@ -1,8 +1,11 @@
 //! An agent's requests to Kontiki's own routes. Each loop ends if the server does not have its route.
+//!
+//! They are long polls, and are reported as watches because no latency objective applies to them.
 
 use std::{sync::Arc, time::Duration};
 
 use kontiki_api::revocation::{self, Revocations};
+use serde_json::Value;
 
 use crate::{
     client::{Backoff, Call, Client, Error},
@@ -10,15 +13,25 @@ use crate::{
 };
 
 const INFO_INTERVAL: Duration = Duration::from_secs(5);
+const INFO_LONG_POLL_PAUSE: Duration = Duration::from_secs(1);
 
 pub async fn cluster_info(client: Arc<Client>) {
-    let call = Call::new(Verb::Get, "kontiki/info", "/kontiki/v1/info");
-    while !matches!(client.stream(&call, |_| {}).await, Err(Error::Status(403 | 404, _))) {
-        tokio::time::sleep(INFO_INTERVAL.mul_f64(rand::random_range(0.75..1.25))).await;
+    let mut known = String::new();
+    loop {
+        let call = Call::new(Verb::Watch, "kontiki/info", format!("/kontiki/v1/info?known={known}"));
+        let pause = match client.send(&call).await {
+            Err(Error::Status(403 | 404, _)) => return,
+            Ok(body) if body == b"null" => INFO_LONG_POLL_PAUSE,
+            response => {
+                let info: Value = serde_json::from_slice(&response.unwrap_or_default()).unwrap_or_default();
+                info["digest"].as_str().unwrap_or_default().clone_into(&mut known);
+                INFO_INTERVAL
+            }
+        };
+        tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
     }
 }
 
-/// A long poll. It is reported as a watch, because no latency objective applies to it.
 pub async fn revocations(client: Arc<Client>) {
     let (mut known, mut backoff) = (Revocations::default(), Backoff::new(100, 1000));
     loop {

@@ -1,0 +1,30 @@
+//! Holds a node's poll until its subject changes, so that an idle node costs a server few requests.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+
+use super::Routes;
+
+/// The longest wait of a long poll. It is below the client's request deadline.
+const TIMEOUT: Duration = Duration::from_secs(25);
+
+impl Routes {
+    /// A future that completes when the client should poll again. `None` on a server without a leader, which may miss changes.
+    pub(super) fn hold_until(&self, changed: impl Future + Send + 'static) -> Option<BoxFuture<'static, ()>> {
+        let api = self.running.api.server();
+        let (mut cut_off, shutdown) = (api.storage.cut_off.clone(), api.shutdown.clone());
+        if *cut_off.borrow() {
+            return None;
+        }
+        let timeout = TIMEOUT.mul_f64(rand::random_range(0.8..1.0));
+        Some(Box::pin(async move {
+            tokio::select! {
+                _ = changed => {}
+                _ = cut_off.wait_for(|cut_off| *cut_off) => {}
+                () = shutdown.cancelled() => {}
+                () = tokio::time::sleep(timeout) => {}
+            }
+        }))
+    }
+}
