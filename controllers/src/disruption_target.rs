@@ -62,14 +62,14 @@ pub async fn fail(context: &BaseContext, pod: &Pod, why: Option<(&str, &str)>) -
 
 /// Patches the pod's status. `condition` is status, reason and message; `failed` sets the Failed phase.
 async fn write(context: &BaseContext, pod: &Pod, condition: Option<(&str, &str, &str)>, failed: bool) -> Result<(), Error> {
-    let mut conditions = pod.status.conditions.clone();
+    let mut conditions: Vec<_> = pod.conditions().cloned().collect();
     if let Some((status, reason, message)) = condition {
         Condition::set(&mut conditions, "DisruptionTarget", status, reason, message, Timestamp::now());
         for condition in conditions.iter_mut().filter(|condition| condition.r#type == "DisruptionTarget") {
             condition.observed_generation = Some(pod.metadata.generation);
         }
     }
-    if conditions == pod.status.conditions && !failed {
+    if pod.conditions().eq(&conditions) && !failed {
         return Ok(());
     }
     let meta = &pod.metadata;

@@ -172,11 +172,10 @@ fn first_matching_pod_failure_rule_applies() {
         assert_eq!(evaluate(Some(&policy), &pod(text)), wanted, "{text}");
     }
     let mut disrupted = (*pod("a!x42")).clone();
-    disrupted.status.conditions.push(Condition {
-        r#type: "DisruptionTarget".into(),
-        status: "True".into(),
-        ..Condition::default()
-    });
+    disrupted
+        .status
+        .conditions
+        .push(Condition { r#type: "DisruptionTarget".into(), status: "True".into(), ..Condition::default() }.into());
     assert_eq!(evaluate(Some(&policy), &disrupted), Verdict::Ignore);
     let job = job(json!({"completions": 2, "parallelism": 2, "backoffLimit": 0, "podFailurePolicy": rules}), json!({}));
     let failed = decide(&job, "a!x42 b");

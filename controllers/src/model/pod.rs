@@ -1,11 +1,14 @@
 //! The fields of a pod that the controllers read.
 
+use std::collections::VecDeque;
+
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{object::SectionName, taint::Toleration};
 use kontiki_client::{
     projection::{Shared, Update},
     reflector::ObjectKey,
 };
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::{Condition, Meta, Object, exact, shared};
@@ -136,7 +139,7 @@ pub struct PodStatus {
     pub phase: String,
     pub reason: String,
     #[serde(deserialize_with = "exact")]
-    pub conditions: Vec<Condition>,
+    pub conditions: Vec<Shared<Condition>>,
     #[serde(rename = "podIPs", deserialize_with = "exact")]
     pub pod_ips: Vec<PodIp>,
     /// When the kubelet accepted the pod.
@@ -203,6 +206,25 @@ pub struct Waiting {
     pub reason: String,
 }
 
+/// The conditions that replicas reported last. Those of replicas that changed in the same second are equal.
+#[derive(Default)]
+struct RecentConditions(Mutex<VecDeque<Shared<Condition>>>);
+
+impl RecentConditions {
+    const COUNT_MAX: usize = 24;
+
+    fn share(&self, conditions: &mut [Shared<Condition>]) {
+        let mut recent = self.0.lock();
+        for condition in conditions {
+            match recent.iter().find(|known| *known == condition) {
+                Some(known) => condition.clone_from(known),
+                None => recent.push_front(condition.clone()),
+            }
+            recent.truncate(Self::COUNT_MAX);
+        }
+    }
+}
+
 impl Object for Pod {
     fn metadata(&self) -> &Meta {
         &self.metadata
@@ -229,16 +251,25 @@ impl Object for Pod {
         };
         let status = match update.unchanged(SectionName::Status) {
             Some(previous) => previous.status.clone(),
-            None => update.decode(SectionName::Status)?,
+            None => {
+                let mut status: PodStatus = update.decode(SectionName::Status)?;
+                let recent = update.object.section(SectionName::Status)?.view(|_| RecentConditions::default());
+                recent.share(&mut status.conditions);
+                status
+            }
         };
         Some(Self { metadata, spec, status })
     }
 }
 
 impl Pod {
+    pub fn conditions(&self) -> impl Iterator<Item = &Condition> {
+        self.status.conditions.iter().map(|condition| &**condition)
+    }
+
     /// The condition of the given type.
     pub fn condition(&self, kind: &str) -> Option<&Condition> {
-        self.status.conditions.iter().find(|condition| condition.r#type == kind)
+        self.conditions().find(|condition| condition.r#type == kind)
     }
 
     /// When the pod became ready; `None` if it is not ready.
