@@ -14,8 +14,6 @@ pub const EXTENDED_TOKEN_LIFE: Duration = Duration::from_secs(365 * 24 * 3600);
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(60);
 /// Maximum number of events that a watch reads from the cache in one batch.
 pub const WATCH_BATCH: usize = 256;
-/// Response chunks buffered per watch.
-pub const WATCH_QUEUE: usize = 4;
 /// Buffered watch events are flushed once they reach this size. It leaves headroom for the event that crosses the threshold, so
 /// most chunks fit in one HTTP/2 frame.
 pub const WATCH_CHUNK_BYTES: usize = 12 * 1024;

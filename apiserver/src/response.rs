@@ -2,25 +2,26 @@
 
 mod gzip;
 mod precompressed;
+mod producer;
 pub(crate) mod socket;
 
 use std::{
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::Stream;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::{Body as _, Frame, SizeHint};
 use kontiki_api::{object::Chunk, status::Status};
 use serde_json::Value;
-use tokio::sync::mpsc::{self, error::TryRecvError};
 
 pub use gzip::{Plain, compress};
 pub use precompressed::Precompressed;
+pub use producer::Outbox;
 
 /// An error while streaming a body.
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
@@ -45,95 +46,8 @@ pub fn leave_out_contents(answer: &mut Response<Body>) {
     *answer.body_mut() = full(Bytes::new());
 }
 
-/// A streamed body. Chunks that are ready at the same time are coalesced.
-pub fn stream(chunks: impl Stream<Item = Bytes> + Send + Unpin + 'static) -> Body {
-    use futures::StreamExt;
-    let together = Coalesce { chunks: chunks.fuse(), next: None };
-    StreamBody::new(together.map(|chunk| Ok(Frame::data(chunk)))).boxed_unsync()
-}
-
-/// A stream of the chunks that a producer future sends to a channel. Polling the stream drives the producer, which saves a task
-/// and its wakeups.
-pub struct Made<F> {
-    /// `None` once the producer has finished, which closes the channel.
-    maker: Option<Pin<Box<F>>>,
-    chunks: mpsc::Receiver<Bytes>,
-}
-
-impl<F> Made<F> {
-    /// `maker` must own the only sender of `chunks`.
-    pub fn new(maker: F, chunks: mpsc::Receiver<Bytes>) -> Self {
-        Self { maker: Some(Box::pin(maker)), chunks }
-    }
-}
-
-impl<F: Future<Output = ()>> Stream for Made<F> {
-    type Item = Bytes;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        if let Ok(chunk) = self.chunks.try_recv() {
-            return Poll::Ready(Some(chunk));
-        }
-        if self.maker.as_mut().is_some_and(|maker| maker.as_mut().poll(context).is_ready()) {
-            self.maker = None;
-        }
-        match self.chunks.try_recv() {
-            Ok(chunk) => Poll::Ready(Some(chunk)),
-            // The producer has registered this task's waker.
-            Err(TryRecvError::Empty) => Poll::Pending,
-            Err(TryRecvError::Disconnected) => Poll::Ready(None),
-        }
-    }
-}
-
-/// Coalesces small chunks that are already available.
-struct Coalesce<S> {
-    chunks: futures::stream::Fuse<S>,
-    /// The chunk that did not fit in the previous frame.
-    next: Option<Bytes>,
-}
-
-impl<S: Stream<Item = Bytes> + Unpin> Stream for Coalesce<S> {
-    type Item = Bytes;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        let first = match self.next.take() {
-            Some(first) => first,
-            None => match ready!(Pin::new(&mut self.chunks).poll_next(context)) {
-                Some(first) => first,
-                None => return Poll::Ready(None),
-            },
-        };
-        let more = std::iter::from_fn(|| match Pin::new(&mut self.chunks).poll_next(context) {
-            Poll::Ready(chunk) => chunk,
-            // The waker is registered; the next chunk starts a new frame.
-            Poll::Pending => None,
-        });
-        let (chunk, left) = coalesce(first, more);
-        self.next = left;
-        Poll::Ready(Some(chunk))
-    }
-}
-
-/// Joins `first` with as many following chunks as fit. Also returns the first chunk that did not fit.
-fn coalesce(first: Bytes, mut more: impl Iterator<Item = Bytes>) -> (Bytes, Option<Bytes>) {
-    if first.len() >= COALESCE_BYTES {
-        return (first, None);
-    }
-    let Some(second) = more.next() else { return (first, None) };
-    if first.len() + second.len() > COALESCE_BYTES {
-        return (first, Some(second));
-    }
-    let mut all = BytesMut::with_capacity(COALESCE_BYTES);
-    all.extend_from_slice(&first);
-    all.extend_from_slice(&second);
-    for chunk in more {
-        if all.len() + chunk.len() > COALESCE_BYTES {
-            return (all.freeze(), Some(chunk));
-        }
-        all.extend_from_slice(&chunk);
-    }
-    (all.freeze(), None)
+pub fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Body {
+    StreamBody::new(futures::StreamExt::map(chunks, |chunk| Ok(Frame::data(chunk)))).boxed_unsync()
 }
 
 /// Builds a response of known length from buffered chunks.
@@ -235,8 +149,6 @@ pub fn status(status: &Status) -> Response<Body> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use futures::StreamExt;
-
     use super::*;
 
     fn piece(length: usize) -> Bytes {
@@ -258,16 +170,5 @@ mod tests {
         let whole = of_chunks(StatusCode::OK, JSON, sent.map(piece).map(Chunk::from).to_vec()).into_body();
         assert_eq!(whole.size_hint().exact().unwrap(), sent.iter().sum::<usize>() as u64);
         assert_eq!(lengths(whole).await, received);
-        assert_eq!(lengths(stream(futures::stream::iter(sent.map(piece)))).await, received);
-    }
-
-    #[tokio::test]
-    async fn chunk_is_sent_without_waiting_for_the_next() {
-        let (sender, receiver) = tokio::sync::mpsc::channel(4);
-        let mut body = stream(tokio_stream::wrappers::ReceiverStream::new(receiver).boxed());
-        for length in [3, 4] {
-            sender.send(piece(length)).await.unwrap();
-            assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap().len(), length);
-        }
     }
 }

@@ -52,12 +52,14 @@ pub struct Event {
     pub revision: i64,
     pub change: Change,
     json: OnceLock<Bytes>,
+    /// The event as a line of a JSON watch, with its type, which depends on the watcher's selectors.
+    pub line: OnceLock<(&'static str, Bytes)>,
 }
 
 impl Event {
     #[must_use]
     pub fn new(revision: i64, change: Change) -> Self {
-        Self { revision, change, json: OnceLock::new() }
+        Self { revision, change, json: OnceLock::new(), line: OnceLock::new() }
     }
 
     /// The JSON of the written object, joined from its sections once for all watchers. `None` if `object` is any other.

@@ -18,7 +18,6 @@ use std::{
 use http::{Method, Response, StatusCode, header};
 use kontiki_api::{registry, resources::PODS, status::Status};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
 
 use self::{
     view::View,
@@ -29,7 +28,7 @@ use crate::{
     authorization::Attributes,
     handlers::{read, watch::limit},
     negotiate::{self, Encoding},
-    response::{self, Body, Made},
+    response::{self, Body, Outbox},
     service::{ApiServer, Call},
 };
 
@@ -113,16 +112,16 @@ fn start_watch(server: &ApiServer, call: &Call, node: &str, sources: Sources) ->
         return Err(Status::expired(format!("the node's policy peers have changed since resource version {version}")));
     }
     let watch = Watch::new(sources, node, view);
-    let (sender, receiver) = mpsc::channel(1);
+    let outbox = Outbox::default();
     let (shutdown, mut cut_off) = (server.shutdown.clone(), server.storage.cut_off.clone());
-    let producer = async move {
+    let body = outbox.clone().into_body(async move {
         let _slot = slot;
         tokio::select! {
             () = shutdown.cancelled() => {}
             () = tokio::time::sleep(timeout) => {}
             _ = cut_off.wait_for(|cut_off| *cut_off) => {}
-            () = watch.run(sender) => {}
+            () = watch.run(outbox) => {}
         }
-    };
-    Ok(response::with_body(StatusCode::OK, Encoding::Json.media_type(), response::stream(Made::new(producer, receiver))))
+    });
+    Ok(response::with_body(StatusCode::OK, Encoding::Json.media_type(), body))
 }

@@ -12,7 +12,6 @@ use kontiki_api::{
     resources::{NAMESPACES, NETWORK_POLICIES, PODS, ResourceKey},
     status::Status,
 };
-use tokio::sync::mpsc;
 
 use super::{
     scope::{Objects, Scope},
@@ -21,6 +20,7 @@ use super::{
 use crate::{
     cache::{Interest, ResourceCache, Subscription, WindowError},
     limits::{WATCH_BATCH, watch_batch_delay},
+    response::Outbox,
     storage::{Storage, keys},
 };
 
@@ -101,11 +101,11 @@ impl Watch {
         Self { sources, node: node.to_owned(), view, scope: Scope::default(), subscriptions: Vec::new() }
     }
 
-    /// Sends events until the client disconnects or the caches cannot be read. The client then resumes or lists again.
-    pub async fn run(mut self, sender: mpsc::Sender<Bytes>) {
+    /// Sends events until the caches cannot be read. The client then resumes or lists again.
+    pub async fn run(mut self, outbox: Outbox) {
         while let Some(events) = self.sync() {
-            if !events.is_empty() && sender.send(events).await.is_err() {
-                return;
+            if !events.is_empty() {
+                outbox.send(events).await;
             }
             let delay = watch_batch_delay(self.watcher_count());
             if !delay.is_zero() {

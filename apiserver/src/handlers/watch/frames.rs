@@ -106,6 +106,17 @@ impl Frames {
         self.state(event_type, object);
     }
 
+    /// The frame of an event, shared with its other watchers, if it is alone in its chunk and plain JSON.
+    pub(super) fn shared_chunk(&self, event_type: &'static str, event: &Event, object: &CachedObject) -> Option<Bytes> {
+        let is_plain = self.accepted.is_plain() && self.resource.conversion.is_none() && self.grpc.is_none();
+        if !is_plain || self.expected != 1 || !self.written.is_empty() {
+            return None;
+        }
+        let json = event.json_of(object)?;
+        let (shared_type, line) = event.line.get_or_init(|| (event_type, json_line(event_type, json).concat().into()));
+        (*shared_type == event_type).then(|| line.clone())
+    }
+
     /// Writes a `DELETED` event: the object's last state, with the resourceVersion of the deletion.
     pub(super) fn deletion(&mut self, event: &Event, object: &CachedObject) {
         self.object("DELETED", Source::Own(&object.encoded.with_resource_version(event.revision)));
@@ -174,8 +185,12 @@ impl Frames {
         if encoding == Encoding::Protobuf {
             return protobuf::put_watch_frame(&mut self.written, event_type, object);
         }
-        for part in [br#"{"type":""#, event_type.as_bytes(), br#"","object":"#, object, b"}\n"] {
+        for part in json_line(event_type, object) {
             self.written.extend_from_slice(part);
         }
     }
+}
+
+fn json_line<'a>(event_type: &'a str, object: &'a [u8]) -> [&'a [u8]; 5] {
+    [br#"{"type":""#, event_type.as_bytes(), br#"","object":"#, object, b"}\n"]
 }

@@ -70,7 +70,8 @@ impl Watch {
         }
         self.reached = self.reached.max(complete);
         self.known = self.known.max(self.reached);
-        self.send().await
+        self.send().await;
+        Ok(())
     }
 
     /// Streams events from the store's history until the next event is within the cache's window.
@@ -95,7 +96,6 @@ impl Watch {
             let response = tokio::select! {
                 response = events.recv() => response.ok_or(Ended)?,
                 () = tokio::time::sleep_until(self.deadline) => return Err(Ended),
-                () = self.sender.closed() => return Err(Ended),
             };
             if response.canceled {
                 return self.end_with(&too_old(self.reached, response.compact_revision)).await;
@@ -106,7 +106,7 @@ impl Watch {
                 }
                 self.write_stored(event).await?;
             }
-            self.send().await?;
+            self.send().await;
             if let Some(header) = response.header.filter(|_| response.events.is_empty() && !response.created) {
                 self.reached = self.reached.max(header.revision);
             }

@@ -15,14 +15,13 @@ mod websocket;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use http::{Response, StatusCode};
 use kontiki_api::{
     registry::Resource,
     selector::{FieldSelector, LabelSelector},
     status::Status,
 };
-use tokio::{sync::mpsc, time::Instant};
+use tokio::time::Instant;
 
 use self::{
     bookmarks::Schedule,
@@ -33,9 +32,9 @@ use super::{encode, read};
 use crate::{
     cache::{CachedObject, Change, Event, Interest, ResourceCache, Subscription},
     grpc::EventWriter,
-    limits::{WATCH_BATCH, WATCH_QUEUE, watch_batch_delay},
+    limits::{WATCH_BATCH, watch_batch_delay},
     negotiate::{self, Form},
-    response::{self, Body, Made},
+    response::{self, Body, Outbox},
     service::{ApiServer, Call},
     storage::{Storage, keys},
 };
@@ -49,7 +48,7 @@ const LAST_EVENTS: Duration = Duration::from_secs(1);
 /// window.
 const SHARING_WATCHERS_MIN: usize = 4;
 
-/// Signals the end of the watch: client disconnect, timeout or compacted history.
+/// Signals the end of the watch: a timeout, an error or compacted history.
 struct Ended;
 
 struct Watch {
@@ -65,7 +64,7 @@ struct Watch {
     bookmarks: bool,
     bookmark_schedule: Schedule,
     deadline: Instant,
-    sender: mpsc::Sender<Bytes>,
+    outbox: Outbox,
     /// Whether each event is sent as its own WebSocket message.
     is_socket: bool,
     /// All matching events up to this revision have been sent.
@@ -83,7 +82,6 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     let cache = server.storage.caches.of(resource).ok_or_else(Status::no_such_path)?;
     let place = (limit::take(&server.watches, &call.user.name)?, server.counters.long_running(info, &call.headers));
     let socket = websocket::offered(call)?;
-    let (sender, receiver) = mpsc::channel(WATCH_QUEUE);
     let namespace = info.namespace_of(resource);
     let grpc = call.grpc.filter(|_| accepted.form == Form::Object).map(EventWriter::new);
     let handoff = read::handoff(call, resource, &accepted);
@@ -107,7 +105,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
         bookmarks: options.bookmarks,
         bookmark_schedule: Schedule::of((&call.user.name, call.peer)),
         deadline: Instant::now() + options.timeout,
-        sender,
+        outbox: Outbox::default(),
         is_socket: socket.is_some(),
         reached: 0,
         known: 0,
@@ -129,7 +127,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     let shutdown = server.shutdown.clone();
     let mut cut_off = server.storage.cut_off.clone();
     let start = options.start;
-    let follow = async move {
+    let body = watch.outbox.clone().into_body(async move {
         let _place = place;
         tokio::select! {
             () = shutdown.cancelled() => {}
@@ -140,12 +138,10 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
             _ = cut_off.wait_for(|cut_off| *cut_off) => {}
             _ = watch.follow(start) => {}
         }
-    };
+    });
     if let Some(socket) = socket {
-        tokio::spawn(follow);
-        return Ok(socket.serve(call, receiver, &accepted));
+        return Ok(socket.serve(call, body, &accepted));
     }
-    let body = response::stream(Made::new(follow, receiver));
     let mut response = response::with_body(StatusCode::OK, frames::media_type(&accepted), body);
     if let Some(writer) = grpc {
         response.extensions_mut().insert(writer);
@@ -204,7 +200,7 @@ impl Watch {
                 for object in objects {
                     let object = self.view(&object);
                     self.frames.state("ADDED", object);
-                    self.send_if_full().await?;
+                    self.send_if_full().await;
                 }
             }
         }
@@ -212,7 +208,7 @@ impl Watch {
         if end_mark {
             self.frames.bookmark(self.reached, true);
         }
-        self.send().await?;
+        self.send().await;
         Ok(subscription)
     }
 
@@ -251,7 +247,7 @@ impl Watch {
                 for event in &events {
                     self.write_event(event, watcher_count).await?;
                 }
-                self.send().await?;
+                self.send().await;
                 let now = Instant::now();
                 // Check here too: a client that never catches up never reaches the `select!` below.
                 if now >= self.deadline {
@@ -266,7 +262,7 @@ impl Watch {
                 if !self.cache.closed().is_cancelled() {
                     self.frames.bookmark(self.reached, false);
                 }
-                self.send().await?;
+                self.send().await;
                 next_bookmark = self.bookmark_schedule.next(now);
                 if now < self.last_bookmark() {
                     next_bookmark = next_bookmark.min(self.last_bookmark());
@@ -285,7 +281,6 @@ impl Watch {
                 () = &mut due => if Instant::now() >= self.deadline {
                     return Err(Ended);
                 },
-                () = self.sender.closed() => return Err(Ended),
             }
         }
     }
@@ -324,10 +319,14 @@ impl Watch {
         let object = self.view(served.as_ref().unwrap_or(object));
         match event_type {
             "DELETED" => self.frames.deletion(event, object),
-            _ if watcher_count >= SHARING_WATCHERS_MIN => self.frames.shared_state(event_type, event, object),
+            _ if watcher_count >= SHARING_WATCHERS_MIN => match self.frames.shared_chunk(event_type, event, object) {
+                Some(chunk) => self.outbox.send(chunk).await,
+                None => self.frames.shared_state(event_type, event, object),
+            },
             _ => self.frames.state(event_type, object),
         }
-        self.send_if_full().await
+        self.send_if_full().await;
+        Ok(())
     }
 
     fn view<'a>(&self, object: &'a CachedObject) -> &'a CachedObject {
@@ -363,17 +362,20 @@ impl Watch {
 
     async fn end_with<T>(&mut self, status: &Status) -> Result<T, Ended> {
         self.frames.error(status);
-        self.send().await?;
+        self.send().await;
         Err(Ended)
     }
 
-    async fn send_if_full(&mut self) -> Result<(), Ended> {
-        if self.is_socket || self.frames.is_full() { self.send().await } else { Ok(()) }
+    async fn send_if_full(&mut self) {
+        if self.is_socket || self.frames.is_full() {
+            self.send().await;
+        }
     }
 
     /// Flushes the buffered frames to the client.
-    async fn send(&mut self) -> Result<(), Ended> {
-        let Some(frames) = self.frames.take() else { return Ok(()) };
-        self.sender.send(frames).await.map_err(|_| Ended)
+    async fn send(&mut self) {
+        if let Some(frames) = self.frames.take() {
+            self.outbox.send(frames).await;
+        }
     }
 }

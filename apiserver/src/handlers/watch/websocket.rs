@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use http::{HeaderValue, Response, StatusCode, header};
+use http_body_util::BodyDataStream;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use kontiki_api::status::Status;
-use tokio::sync::mpsc;
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
@@ -50,7 +50,7 @@ pub(super) fn offered(call: &Call) -> Result<Option<Socket>, Status> {
 
 impl Socket {
     /// Returns the 101 response and spawns a task that sends frames until the watch ends or the client disconnects.
-    pub(super) fn serve(self, call: &Call, frames: mpsc::Receiver<Bytes>, accepted: &Accepted) -> Response<Body> {
+    pub(super) fn serve(self, call: &Call, frames: Body, accepted: &Accepted) -> Response<Body> {
         let encoding = accepted.encoding;
         let upgrade = self.upgrade;
         call.spawn_session(async move {
@@ -72,15 +72,16 @@ impl Socket {
     }
 }
 
-async fn send<S>(socket: WebSocketStream<S>, mut frames: mpsc::Receiver<Bytes>, encoding: Encoding)
+async fn send<S>(socket: WebSocketStream<S>, frames: Body, encoding: Encoding)
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
 {
     let (mut sink, mut source) = socket.split();
+    let mut frames = BodyDataStream::new(frames);
     loop {
         tokio::select! {
-            frame = frames.recv() => {
-                let Some(frame) = frame else { break };
+            frame = frames.next() => {
+                let Some(Ok(frame)) = frame else { break };
                 if sink.send(message(frame, encoding)).await.is_err() {
                     return;
                 }
@@ -119,9 +120,9 @@ mod tests {
     #[tokio::test]
     async fn frames_are_sent_as_messages_then_socket_closes_normally() {
         let (near, far) = tokio::io::duplex(1024);
-        let (sender, frames) = mpsc::channel(4);
+        let (mut sender, frames) = futures::channel::mpsc::channel(4);
         let server = response::socket::open(near).await;
-        tokio::spawn(send(server, frames, Encoding::Json));
+        tokio::spawn(send(server, response::stream(frames), Encoding::Json));
         let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
         assert!(sender.send(Bytes::from_static(b"{\"type\":\"ADDED\"}\n")).await.is_ok());
         let first = client.next().await;
