@@ -18,8 +18,9 @@ const LEVEL_BYTES: u64 = 32 << 20;
 /// Number of L0 files that triggers a compaction. A higher value rewrites the base level proportionally less often, but every
 /// lookup checks the filters of all L0 files.
 const L0_COMPACTION_TRIGGER: i32 = 8;
-/// Compression per level. The upper levels are rewritten soon, and compressing them costs about 2% of write time.
-const COMPRESSION: [DBCompressionType; 3] = [DBCompressionType::None, DBCompressionType::None, DBCompressionType::Lz4];
+/// Compression of L0, which is rewritten soon, and of the other levels. Levels are sized in stored bytes and API objects compress
+/// well, so an uncompressed base level would hold few of them and be merged into the next level far more often.
+const COMPRESSION: [DBCompressionType; 2] = [DBCompressionType::None, DBCompressionType::Lz4];
 /// Maximum number of open SST files. Each keeps its index and filter in memory, about 1% of its size.
 const OPEN_FILES_MAX: i32 = 128;
 
