@@ -246,14 +246,16 @@ fn discard_nulls(value: &mut Value) {
 }
 
 /// Drops maps with a `$patch` directive from an added value, so that the directive is not stored in the object.
-fn without_directives(value: Value) -> Option<Value> {
-    match value {
-        Value::Object(members) if members.contains_key(DIRECTIVE) => None,
-        Value::Object(members) => {
-            let kept = members.into_iter().filter_map(|(name, member)| Some((name, without_directives(member)?)));
-            Some(Value::Object(kept.collect()))
+fn without_directives(mut value: Value) -> Option<Value> {
+    /// Returns whether the value is kept.
+    fn prune(value: &mut Value) -> bool {
+        match value {
+            Value::Object(members) if members.contains_key(DIRECTIVE) => return false,
+            Value::Object(members) => members.retain(|_, member| prune(member)),
+            Value::Array(items) => items.retain_mut(prune),
+            _ => {}
         }
-        Value::Array(items) => Some(Value::Array(items.into_iter().filter_map(without_directives).collect())),
-        other => Some(other),
+        true
     }
+    prune(&mut value).then_some(value)
 }

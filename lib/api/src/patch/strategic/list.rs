@@ -3,8 +3,7 @@
 //! Items that the patch names are in the order of the patch (or of `$setElementOrder`), and the other items are in the server's
 //! order. The two sequences are interleaved according to the server's order.
 
-use std::collections::{HashMap, HashSet};
-
+use ahash::{AHashMap as HashMap, AHashSet as HashSet};
 use serde_json::{Map, Value};
 
 use super::{
@@ -26,33 +25,32 @@ pub(super) fn merge_ordered_lists(
             other => return Err(not_a_list(&other.unwrap_or_default())),
         };
         let name = directive.strip_prefix(SET_ELEMENT_ORDER).and_then(|rest| rest.strip_prefix('/')).ok_or_else(malformed)?;
-        let server = match original.get(name) {
-            None => None,
-            Some(Value::Array(items)) => Some(items.clone()),
-            Some(other) => return Err(not_a_list(other)),
-        };
-        let changes = match patch.get(name) {
-            None => None,
-            Some(Value::Array(items)) => Some(items.clone()),
-            Some(other) => return Err(not_a_list(other)),
-        };
+        let (server, changes) = (take_list(original, name)?, take_list(patch, name)?);
         let member = schema.member(name)?;
         let key = member.merge_key();
         check_order(changes.as_deref().unwrap_or_default(), &order, key)?;
-        let merged = match (server.clone(), changes.clone()) {
+        let items = server.as_deref().unwrap_or_default();
+        let (types, server_positions) = (same_type(items, changes.as_deref().unwrap_or_default()), positions(items, key));
+        let merged = match (server, changes) {
             (None, None) => continue,
             (Some(server), None) => server,
             (None, Some(changes)) => changes.into_iter().filter_map(without_directives).collect(),
             (Some(server), Some(changes)) if member.merges_list() => merge_list(server, changes, member, work)?,
             (Some(_), Some(changes)) => changes,
         };
-        let server = server.unwrap_or_default();
-        same_type(&server, changes.as_deref().unwrap_or_default())?;
-        let sorted = arrange(merged, &order, &server, key)?;
+        types?;
+        let sorted = arrange(merged, positions(&order, key), server_positions, key)?;
         original.insert(name.to_owned(), Value::Array(sorted));
-        patch.remove(name);
     }
     Ok(())
+}
+
+fn take_list(members: &mut Map<String, Value>, name: &str) -> Merged<Option<Vec<Value>>> {
+    match members.remove(name) {
+        None => Ok(None),
+        Some(Value::Array(items)) => Ok(Some(items)),
+        Some(other) => Err(not_a_list(&other)),
+    }
 }
 
 /// Merges a patch's list into the server's.
@@ -61,17 +59,16 @@ pub(super) fn merge_list(server: Vec<Value>, patch: Vec<Value>, member: Member, 
         return Ok(server);
     }
     if !same_type(&server, &patch)? {
-        let order = patch.clone();
-        let merged = distinct(server.iter().cloned().chain(patch).collect());
-        return arrange(merged, &order, &server, "");
+        let (order, server_positions) = (positions(&patch, ""), positions(&server, ""));
+        return arrange(distinct(server.into_iter().chain(patch).collect()), order, server_positions, "");
     }
     let key = member.merge_key();
     if key.is_empty() {
         return Err(MergeError::Other("cannot merge lists without merge key for struct".to_owned()));
     }
     let (server, patch) = apply_directives(server, patch, key)?;
-    let merged = merge_items(server.clone(), patch.clone(), key, member.items(), work)?;
-    arrange(merged, &patch, &server, key)
+    let (order, server_positions) = (positions(&patch, key), positions(&server, key));
+    arrange(merge_items(server, patch, key, member.items(), work)?, order, server_positions, key)
 }
 
 /// Applies `$deleteFromPrimitiveList`: removes `deleted` from the server's list.
@@ -108,7 +105,7 @@ fn apply_directives(mut server: Vec<Value>, patch: Vec<Value>, key: &str) -> Mer
 /// Merges each item into the server's item with the same key, or appends it.
 fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Schema, work: &mut Work) -> Merged<Vec<Value>> {
     let mut places: HashMap<Option<Value>, usize> =
-        index_by_key(&server, key).into_iter().map(|(value, place)| (value.cloned(), place)).collect();
+        server.iter().enumerate().rev().map(|(place, item)| (item.get(key).cloned(), place)).collect();
     let mut named = HashSet::new();
     for item in patch {
         let value = key_of(members(&item)?, key)?;
@@ -129,15 +126,11 @@ fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Sch
 }
 
 /// Sorts the merged items. Items that are listed in `order` are sorted by their position there; the other items keep the server's
-/// order.
-fn arrange(merged: Vec<Value>, order: &[Value], server: &[Value], key: &str) -> Merged<Vec<Value>> {
-    if !key.is_empty() {
-        for item in merged.iter().chain(order).chain(server) {
-            key_of(members(item)?, key)?;
-        }
-    }
-    let (order, server) = (index_by_key(order, key), index_by_key(server, key));
-    let place = |places: &HashMap<Option<&Value>, usize>, item: &Value| places.get(&identity(item, key)).copied();
+/// order. An error in the merged items precedes those of `order` and `server`.
+fn arrange(merged: Vec<Value>, order: Merged<Positions>, server: Merged<Positions>, key: &str) -> Merged<Vec<Value>> {
+    check_keys(&merged, key)?;
+    let (order, server) = (order?, server?);
+    let place = |places: &Positions, item: &Value| places.get(identity(item, key)?).copied();
     let (mut named, mut others): (Vec<Value>, Vec<Value>) = merged.into_iter().partition(|item| place(&order, item).is_some());
     named.sort_by_cached_key(|item| place(&order, item));
     others.sort_by_cached_key(|item| place(&server, item));
@@ -163,8 +156,16 @@ fn identity<'a>(item: &'a Value, key: &str) -> Option<&'a Value> {
 }
 
 /// Maps each item's identity to the index of its first occurrence.
-fn index_by_key<'a>(list: &'a [Value], key: &str) -> HashMap<Option<&'a Value>, usize> {
-    list.iter().enumerate().rev().map(|(place, item)| (identity(item, key), place)).collect()
+type Positions = HashMap<Value, usize>;
+
+fn positions(list: &[Value], key: &str) -> Merged<Positions> {
+    check_keys(list, key)?;
+    Ok(list.iter().enumerate().rev().filter_map(|(place, item)| Some((identity(item, key)?.clone(), place))).collect())
+}
+
+/// Checks that every item has the merge key, if there is one.
+fn check_keys(list: &[Value], key: &str) -> Merged<()> {
+    if key.is_empty() { Ok(()) } else { list.iter().try_for_each(|item| key_of(members(item)?, key).map(drop)) }
 }
 
 /// Checks that the patch items are a subsequence of the `$setElementOrder` list.
