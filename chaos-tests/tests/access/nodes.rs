@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{host::Host, machine::Machine};
 use nix::sys::signal::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     machines::{init, wait_healthy},
@@ -28,6 +28,7 @@ pub fn expulsion(host: &Host) -> Result<()> {
     let with_copy = "--cert /var/lib/kontiki/copy.pem";
     contains(&status("")?, "401")?;
     contains(&status(with_copy)?, "200")?;
+    only_a_node_with_current_information_is_held(&server, with_copy)?;
 
     // The agent keeps running, and still has a valid token.
     server.kontiki("delete node agent")?;
@@ -44,4 +45,19 @@ pub fn expulsion(host: &Host) -> Result<()> {
     let report = server.kontiki("cert rotate")?;
     ensure!(report.matches("renewed until").count() == 2, "{report}");
     Ok(())
+}
+
+fn only_a_node_with_current_information_is_held(server: &Machine<'_>, as_node: &str) -> Result<()> {
+    // A held poll has headers, and no body until curl gives up.
+    let poll = |flags: &str, known: &str| {
+        server.shell(&format!("curl -sk --noproxy '*' -m 2 {flags} '{}/kontiki/v1/info?known={known}' || true", server.url()))
+    };
+    wait("the poll is held", || {
+        let info: Value = serde_json::from_str(&poll(as_node, "outdated")?)?;
+        let digest = info["digest"].as_str().context("no digest")?;
+        contains(&poll("", digest)?, "servers")?;
+        let held = poll(&format!("{as_node} -w '%{{http_code}}'"), digest)?;
+        ensure!(held == "200", "{held}");
+        Ok(())
+    })
 }
