@@ -81,11 +81,11 @@ pub struct Local {
     pub scores: Scores,
     /// Matching pods per hard constraint; `None` if the node is not eligible.
     pub hard: Vec<Option<i64>>,
-    /// Matching pods per soft constraint; `None` if the node is not eligible.
+    /// Matching pods per soft constraint; `None` if the node is not eligible. Empty if no pod matches, as on most nodes.
     pub soft: Vec<Option<i64>>,
     /// Number of pods that match all of the incoming pod's required affinity terms.
     pub affinity: i64,
-    /// Pods per required anti-affinity term.
+    /// Pods per required anti-affinity term. Empty if no pod matches.
     pub anti: Vec<i64>,
     /// Number of existing pods' required anti-affinity terms that match the incoming pod, by topology key.
     pub kept_out: Vec<(String, i64)>,
@@ -102,8 +102,7 @@ impl Local {
         Self::evaluate(subject, info, cluster, true)
     }
 
-    /// Like [`Local::of`], but does not count the pods of a node that is not among [`PodContext::related_nodes`]. Its
-    /// `soft` and `anti` are empty.
+    /// Like [`Local::of`], but does not count the pods of a node that is not among [`PodContext::related_nodes`].
     #[must_use]
     pub fn evaluate(subject: &PodContext, info: &NodeInfo, cluster: &Cluster, is_related: bool) -> Self {
         let pod = &*subject.pod;
@@ -131,6 +130,12 @@ impl Local {
         }
         local.soft = pod_topology_spread::counts(pod, &subject.soft, subject.soft_wants_all, info, &info.pods);
         inter_pod_affinity::count_matches(pod, info, cluster, &mut local);
+        if local.soft.iter().flatten().all(|count| *count == 0) {
+            local.soft = Vec::new();
+        }
+        if local.anti.iter().all(|count| *count == 0) {
+            local.anti = Vec::new();
+        }
         let claims: Vec<&str> = subject.exclusive_claims.iter().map(String::as_str).collect();
         local.exclusive = volume_restrictions::uses(&claims, &pod.metadata.namespace, info);
         local
