@@ -18,9 +18,8 @@ const LEVEL_BYTES: u64 = 32 << 20;
 /// Number of L0 files that triggers a compaction. A higher value rewrites the base level proportionally less often, but every
 /// lookup checks the filters of all L0 files.
 const L0_COMPACTION_TRIGGER: i32 = 8;
-/// Compression of L0, which is rewritten soon, and of the other levels. Levels are sized in stored bytes and API objects compress
-/// well, so an uncompressed base level would hold few of them and be merged into the next level far more often.
-const COMPRESSION: [DBCompressionType; 2] = [DBCompressionType::None, DBCompressionType::Lz4];
+/// Compression per level, except for key versions. The upper levels are rewritten soon.
+const COMPRESSION: [DBCompressionType; 3] = [DBCompressionType::None, DBCompressionType::None, DBCompressionType::Lz4];
 /// Maximum number of open SST files. Each keeps its index and filter in memory, about 1% of its size.
 const OPEN_FILES_MAX: i32 = 128;
 
@@ -98,6 +97,9 @@ impl Budget {
         table.set_bloom_filter(FILTER_BITS, false);
         table.set_whole_key_filtering(false);
         self.sized(&mut options, &table);
+        // Levels are sized in stored bytes, and API objects compress well. An uncompressed base level would hold few of them, and
+        // be merged into the next far more often. With one compression for all levels, a file can move down unchanged.
+        options.set_compression_per_level(&[DBCompressionType::Lz4]);
         options.set_prefix_extractor(SliceTransform::create("kontiki.key", keys::of_version, Some(keys::is_version)));
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_PART);
         options
