@@ -74,6 +74,10 @@ pub trait Sink: Send + 'static {
 
     /// Marks the list as complete.
     fn end_list(&mut self);
+
+    /// Reports that a watch has been established, or has ended.
+    #[doc(hidden)]
+    fn set_watching(&mut self, _is_watching: bool) {}
 }
 
 /// Spawns the list-and-watch loop, which runs until `cancel` is cancelled.
@@ -146,20 +150,10 @@ impl<S: Sink> Source for ListWatcher<S> {
     }
 
     async fn next(&mut self, (events, handoff): &mut Self::Stream) -> Result<Option<()>, Error> {
-        while let Some(event) = events.next().await? {
-            self.version = match event {
-                WatchEvent::Added(object) | WatchEvent::Modified(object) => {
-                    let shared = if object == Handoff::PLACEHOLDER { handoff.pop() } else { None };
-                    match shared {
-                        Some(shared) => self.take_shared(&shared)?,
-                        None => self.take(&object, S::put)?,
-                    }
-                }
-                WatchEvent::Deleted(object) => self.take(&object, S::delete)?,
-                WatchEvent::Bookmark(object) => self.take(&object, |_, object| Ok(Head::of(object)?.resource_version))?,
-            };
-        }
-        Ok(None)
+        self.sink.set_watching(true);
+        let ended = self.forward(events, handoff).await;
+        self.sink.set_watching(false);
+        ended.map(|()| None)
     }
 
     fn recovery(&self, error: &Error) -> Recovery {
@@ -178,6 +172,24 @@ impl<S: Sink> Source for ListWatcher<S> {
 }
 
 impl<S: Sink> ListWatcher<S> {
+    /// Passes events to the sink until the watch ends.
+    async fn forward(&mut self, events: &mut WatchStream, handoff: &Handoff) -> Result<(), Error> {
+        while let Some(event) = events.next().await? {
+            self.version = match event {
+                WatchEvent::Added(object) | WatchEvent::Modified(object) => {
+                    let shared = if object == Handoff::PLACEHOLDER { handoff.pop() } else { None };
+                    match shared {
+                        Some(shared) => self.take_shared(&shared)?,
+                        None => self.take(&object, S::put)?,
+                    }
+                }
+                WatchEvent::Deleted(object) => self.take(&object, S::delete)?,
+                WatchEvent::Bookmark(object) => self.take(&object, |_, object| Ok(Head::of(object)?.resource_version))?,
+            };
+        }
+        Ok(())
+    }
+
     fn take_shared(&mut self, object: &SharedObject) -> Result<String, Error> {
         self.sink.put_shared(object).or_else(|error| self.take(&object.encoded.bytes(), |_, _| Err(error)))
     }

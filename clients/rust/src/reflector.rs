@@ -113,11 +113,12 @@ struct Cache<T> {
     index: Index<T>,
     project: Project<T>,
     by_index_key: HashMap<String, BTreeSet<Arc<ObjectKey>>>,
+    is_watching: bool,
 }
 
 impl<T> Cache<T> {
     fn new(index: Index<T>) -> Self {
-        Self { objects: BTreeMap::new(), index, project: |_| None, by_index_key: HashMap::new() }
+        Self { objects: BTreeMap::new(), index, project: |_| None, by_index_key: HashMap::new(), is_watching: false }
     }
 
     /// Inserts an entry, or removes it if `entry` is `None`, and updates the index. Returns the previous object.
@@ -200,7 +201,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     /// A cache with fixed contents, for tests.
     #[must_use]
     pub fn fixed(objects: impl IntoIterator<Item = (ObjectKey, T)>) -> Self {
-        let mut state = Cache::new(|_| Vec::new());
+        let mut state = Cache { is_watching: true, ..Cache::new(|_| Vec::new()) };
         for (key, object) in objects {
             state.replace(&key, Some(Entry { object: Arc::new(object), resource_version: String::new(), source: None }));
         }
@@ -265,6 +266,13 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     #[must_use]
     pub fn is_synced(&self) -> bool {
         *self.synced.borrow()
+    }
+
+    /// Whether the latest watch was established and has not failed or expired. Otherwise the cache may be arbitrarily stale.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_watching(&self) -> bool {
+        self.cache.read().is_watching
     }
 }
 
@@ -358,6 +366,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
             }
         }
         self.synced.send_replace(true);
+    }
+
+    fn set_watching(&mut self, is_watching: bool) {
+        self.cache.write().is_watching = is_watching;
     }
 }
 

@@ -1,7 +1,7 @@
 //! Watches the ConfigMaps and Secrets that pods reference, and notifies the pod workers of changes.
 //!
 //! Each object is watched by name, because a node is only authorized to read the objects that its pods reference. Object contents
-//! are fetched on demand, and reused for refreshes while the watch shows the same version.
+//! are fetched on demand, and reused for refreshes while the watch is open and shows the same version.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -135,7 +135,7 @@ impl Objects {
 
     fn unchanged(&self, reference: &Reference) -> Option<Contents> {
         let (followed, (_, namespace, name)) = (self.followed.lock(), reference);
-        let watch = followed.get(reference)?;
+        let watch = followed.get(reference).filter(|watch| watch.latest.is_watching())?;
         let (version, contents) = watch.fetched.as_ref()?;
         (watch.latest.get(namespace, name)?.metadata.resource_version == *version).then(|| contents.clone())
     }
@@ -205,7 +205,16 @@ pub fn references(pod: &Pod) -> BTreeSet<Reference> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use kontiki_client::reflector::ObjectKey;
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use futures::{StreamExt, stream};
+    use http::{Request, Response};
+    use http_body_util::{BodyExt, Full, StreamBody};
+    use kontiki_client::{
+        reflector::ObjectKey,
+        transport::{ResponseBody, Transport},
+    };
     use serde_json::json;
 
     use super::*;
@@ -229,6 +238,54 @@ mod tests {
             objects.followed.lock().get_mut(&reference).unwrap().latest = watched;
             assert_eq!(objects.contents(&reference, is_refresh).await.unwrap()["key"], expected.as_bytes(), "{why}");
         }
+    }
+
+    /// Serves one ConfigMap, and watches without events. Once `overloaded` is cancelled, it ends and rejects all watches.
+    #[derive(Default)]
+    struct Server {
+        version: Mutex<u8>,
+        overloaded: CancellationToken,
+        watch_requested: Notify,
+    }
+
+    #[async_trait::async_trait]
+    impl Transport for Server {
+        async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Error> {
+            let version = self.version.lock().to_string();
+            let metadata = json!({"namespace": "n", "name": "c", "resourceVersion": version});
+            let object = json!({"metadata": metadata, "data": {"key": version}});
+            let (code, body) = if request.uri().path().ends_with("/c") {
+                (200, object)
+            } else if request.uri().query().unwrap().contains("watch=true") {
+                self.watch_requested.notify_one();
+                if !self.overloaded.is_cancelled() {
+                    let events = stream::pending().take_until(self.overloaded.clone().cancelled_owned());
+                    return Ok(Response::new(ResponseBody::new(StreamBody::new(events.map(Ok)))));
+                }
+                (429, json!({"kind": "Status", "status": "Failure", "reason": "TooManyRequests", "code": 429}))
+            } else {
+                (200, json!({"metadata": {"resourceVersion": version}, "items": [object]}))
+            };
+            let body = Full::new(Bytes::from(body.to_string())).map_err(Into::into).boxed_unsync();
+            Ok(Response::builder().status(code).body(body).unwrap())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refresh_fetches_contents_while_the_server_rejects_watches() {
+        let server = Arc::new(Server::default());
+        let objects = Objects::new(Client::new(Arc::<Server>::clone(&server), "test"));
+        let reference = (CONFIG_MAPS, "n".to_owned(), "c".to_owned());
+        let refresh = async || objects.contents(&reference, true).await.unwrap().remove("key").unwrap();
+        let next_watch = async || tokio::time::timeout(Duration::from_secs(30), server.watch_requested.notified()).await.unwrap();
+        objects.follow("pod", &[reference.clone()].into(), &Subscriber::default());
+        next_watch().await;
+        assert_eq!(refresh().await, b"0");
+        *server.version.lock() = 1;
+        assert_eq!(refresh().await, b"0", "an open watch is trusted");
+        server.overloaded.cancel();
+        next_watch().await;
+        assert_eq!(refresh().await, b"1", "a rejected watch is not trusted");
     }
 
     #[test]

@@ -91,6 +91,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for SharedWriter<T> {
         self.writer.lock().end_list();
         self.listed.send_replace(true);
     }
+
+    fn set_watching(&mut self, is_watching: bool) {
+        self.writer.lock().set_watching(is_watching);
+    }
 }
 
 /// Writes the cache to the checkpoint file when it changes, and flushes pending changes on drop.
