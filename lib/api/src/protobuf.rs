@@ -212,8 +212,8 @@ fn time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
             _ => {}
         }
     }
-    // An unset time, or Go's zero time (the start of year 1).
-    if (seconds, nanoseconds) == (0, 0) || seconds <= -62_135_596_800 {
+    // Go writes both fields of the epoch, so only an empty message is an unset time. Its zero time is the start of year 1.
+    if bytes.is_empty() || seconds <= -62_135_596_800 {
         return Ok(None);
     }
     let at = Instant::from_second(seconds).and_then(|time| time.plus(SignedDuration::from_nanos(nanoseconds.into())));
@@ -266,6 +266,17 @@ mod tests {
         let strategy = bytes(4, &bytes(2, &none));
         let object = decode(&envelope("apps/v1", "Deployment", &bytes(2, &strategy))).unwrap();
         assert_eq!(object["spec"]["strategy"]["rollingUpdate"], json!({"maxUnavailable": 0}));
+    }
+
+    #[test]
+    fn epoch_is_a_time_and_an_empty_message_is_not() {
+        let epoch = [1 << 3, 0, 2 << 3, 0];
+        // A Lease's creationTimestamp is a Time; acquireTime (3) and renewTime (4) are MicroTimes.
+        let metadata = bytes(1, &bytes(8, &epoch));
+        let spec = bytes(2, &[bytes(3, &epoch), bytes(4, b"")].concat());
+        let object = decode(&envelope("coordination.k8s.io/v1", "Lease", &[metadata, spec].concat())).unwrap();
+        assert_eq!(object["metadata"], json!({"creationTimestamp": "1970-01-01T00:00:00Z"}));
+        assert_eq!(object["spec"], json!({"acquireTime": "1970-01-01T00:00:00.000000Z"}));
     }
 
     #[test]

@@ -179,9 +179,9 @@ mod tests {
             Shape::Scalar(scalar) => match scalar {
                 Scalar::String => "[a-zäß]{1,5}".prop_map(Value::from).boxed(),
                 Scalar::Bytes => proptest::collection::vec(any::<u8>(), 1..5).prop_map(|raw| json!(STANDARD.encode(raw))).boxed(),
-                Scalar::Time => {
-                    (1..4_000_000_000_i64).prop_map(|s| json!(Timestamp::from_second(s).unwrap().to_string())).boxed()
-                }
+                Scalar::Time => prop_oneof![Just(0), 1..4_000_000_000_i64]
+                    .prop_map(|s| json!(Timestamp::from_second(s).unwrap().to_string()))
+                    .boxed(),
                 Scalar::MicroTime => (1..4_000_000_000_000_000_i64)
                     .prop_map(|us| json!(Timestamp::from_microsecond(us).unwrap().strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()))
                     .boxed(),
