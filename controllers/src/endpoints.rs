@@ -86,19 +86,17 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
         let list = if all || pod.is_ready() { &mut subset.ready } else { &mut subset.unready };
         list.push(address(service, pod, ip));
     }
-    let mut left = ADDRESSES_MAX;
-    let mut truncated = false;
-    let mut cut = |list: &mut Vec<Value>| {
-        list.sort_by_key(|address| address["ip"].as_str().unwrap_or_default().to_owned());
-        truncated |= list.len() > left;
-        list.truncate(left);
-        left -= list.len();
-    };
+    let (ports, mut found): (Vec<Vec<Value>>, Vec<Subset>) = found.into_values().unzip();
+    // Ready addresses take priority.
+    let ready = truncate(found.iter_mut().map(|subset| &mut subset.ready).collect(), ADDRESSES_MAX);
+    let unready = truncate(found.iter_mut().map(|subset| &mut subset.unready).collect(), ADDRESSES_MAX.saturating_sub(ready));
+    let truncated = ready + unready > ADDRESSES_MAX;
     let mut subsets = Vec::new();
-    for (_, (ports, mut subset)) in found {
-        // Within a subset, ready addresses take priority.
-        cut(&mut subset.ready);
-        cut(&mut subset.unready);
+    for (ports, subset) in ports.into_iter().zip(found) {
+        // The API server rejects a subset without addresses.
+        if subset.ready.is_empty() && subset.unready.is_empty() {
+            continue;
+        }
         let mut whole = json!({});
         for (name, list) in [("addresses", subset.ready), ("notReadyAddresses", subset.unready), ("ports", ports)] {
             if !list.is_empty() {
@@ -108,6 +106,23 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
         subsets.push(whole);
     }
     (subsets, truncated)
+}
+
+/// Sorts the lists and cuts them to `capacity` addresses in total. Returns their total before the cut.
+///
+/// Each list keeps its proportional share. Short lists are rounded up first, so that each keeps an address if there is capacity.
+fn truncate(mut lists: Vec<&mut Vec<Value>>, mut capacity: usize) -> usize {
+    let total: usize = lists.iter().map(|list| list.len()).sum();
+    let mut remaining = total;
+    lists.sort_by_key(|list| list.len());
+    for list in lists.into_iter().filter(|list| !list.is_empty()) {
+        let share = (list.len() * capacity).div_ceil(remaining);
+        remaining -= list.len();
+        list.sort_by_cached_key(|address| address["ip"].as_str().unwrap_or_default().to_owned());
+        list.truncate(share);
+        capacity -= list.len();
+    }
+    total
 }
 
 /// Starts the controller.
@@ -214,9 +229,13 @@ mod tests {
     }
 
     fn pod(number: usize, ready: &str) -> Arc<Pod> {
+        pod_with(number, ready, &json!({"nodeName": "x"}))
+    }
+
+    fn pod_with(number: usize, ready: &str, spec: &Value) -> Arc<Pod> {
         let meta = json!({"name": format!("p{number}"), "namespace": "n", "uid": format!("u{number}"), "labels": {"app": "web"}});
         let status = json!({"phase": "Running", "podIPs": [{"ip": format!("10.0.{}.{}", number / 250, number % 250)}], "conditions": [{"type": "Ready", "status": ready}]});
-        Arc::new(serde_json::from_value(json!({"metadata": meta, "spec": {"nodeName": "x"}, "status": status})).unwrap())
+        Arc::new(serde_json::from_value(json!({"metadata": meta, "spec": spec, "status": status})).unwrap())
     }
 
     #[test]
@@ -238,6 +257,29 @@ mod tests {
         let pods: Vec<_> = (0..1001).map(|number| pod(number, "True")).collect();
         let (found, truncated) = subsets(&service(json!({})), &pods);
         assert_eq!((found[0]["addresses"].as_array().unwrap().len(), truncated), (1000, true));
+    }
+
+    #[test]
+    fn truncation_prefers_ready_addresses_and_leaves_no_subset_empty() {
+        let service = service(json!({"ports": [{"protocol": "TCP", "port": 80, "targetPort": "http"}]}));
+        // Each group of pods resolves the named port to another number. Returns the ready and unready addresses of each subset.
+        let published = |groups: &[(usize, &str)]| {
+            let mut pods = Vec::new();
+            for (port, (count, ready)) in (8080..).zip(groups) {
+                let spec = json!({"containers": [{"ports": [{"name": "http", "protocol": "TCP", "containerPort": port}]}]});
+                for _ in 0..*count {
+                    pods.push(pod_with(pods.len(), ready, &spec));
+                }
+            }
+            let length = |list: &Value| list.as_array().map_or(0, Vec::len);
+            let (found, truncated) = subsets(&service, &pods);
+            assert!(truncated);
+            found.iter().map(|subset| (length(&subset["addresses"]), length(&subset["notReadyAddresses"]))).collect::<Vec<_>>()
+        };
+        assert_eq!(published(&[(1005, "True"), (2, "True")]), [(998, 0), (2, 0)]);
+        assert_eq!(published(&[(1500, "True"), (500, "True")]), [(750, 0), (250, 0)]);
+        assert_eq!(published(&[(1005, "False"), (2, "True")]), [(0, 998), (2, 0)]);
+        assert_eq!(published(&[(1000, "True"), (2, "False")]), [(1000, 0)]);
     }
 
     #[test]
