@@ -18,7 +18,7 @@ use kontiki_api::kubeconfig::{Kubeconfig, ReadFile, User};
 use rustls::ClientConfig;
 use serde_json::Value;
 
-use super::{Answer, Connections, Credential, Identity, Target, reload::Reloading, tls};
+use super::{Answer, Connections, Credential, Identity, Target, proxy, reload::Reloading, tls};
 
 /// Maximum number of attempts for a request that is retried.
 const ATTEMPTS: u32 = 5;
@@ -76,7 +76,8 @@ impl Server {
     async fn exchange(&self, body: &Value, until: tokio::time::Instant) -> Result<Value, Failure> {
         let endpoint = self.endpoint.at(Instant::now());
         let target = &endpoint.target;
-        let mut request = Request::builder().method(Method::POST).uri(&target.path);
+        let request = if endpoint.tls.is_some() { Request::builder().uri(&target.path) } else { proxy::plain_request(target) };
+        let mut request = request.method(Method::POST);
         request = request.header(header::CONTENT_TYPE, "application/json").header(header::ACCEPT, "application/json");
         request = request.header(header::HOST, target.host_header()?);
         if let Some(authorization) = &endpoint.credential.authorization {
@@ -125,6 +126,10 @@ impl Endpoint {
         let mut target = Target::of_client_config(&config)?;
         target.insecure = cluster.insecure_skip_tls_verify;
         (target.proxy, target.certificate_name) = (cluster.proxy_url, cluster.tls_server_name);
+        if !target.proxy.is_empty() && proxy::of_kubeconfig(&target).is_none() {
+            // The URL may contain a password.
+            return Err("proxy-url is not an http, https or socks5 URL".to_owned());
+        }
         let credential = credential(&user, read)?;
         let identity = credential.identity.as_ref().map(Identity::resolver).transpose()?;
         let trust = match &authorities {
@@ -136,6 +141,8 @@ impl Endpoint {
             "http" => None,
             _ => Some(tls::config(trust, identity)?),
         };
+        // A plain HTTP target has no TLS configuration with which to verify an HTTPS proxy.
+        target.authorities = authorities.unwrap_or_default();
         Ok(Self { target, tls, credential })
     }
 }

@@ -202,7 +202,9 @@ where
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let Some(config) = config else { return http1_handshake(in_time(address, dial(address)).await?).await };
+    let Some(config) = config else {
+        return http1_handshake(in_time(address, proxy::connect_plain(address, target)).await?).await;
+    };
     let name = if target.certificate_name.is_empty() { &target.host } else { &target.certificate_name };
     let name = ServerName::try_from(name.clone()).map_err(|error| error.to_string())?;
     let secured = async {

@@ -1,6 +1,7 @@
 //! Egress through a proxy, configured by the environment or by a kubeconfig, for networks without a direct route.
 //!
-//! Opens a tunnel to the target through the proxy. Services are inside the cluster and are reached directly.
+//! Opens a tunnel to the target through the proxy. A plain HTTP request is instead forwarded by an HTTP proxy, because such
+//! proxies usually allow tunnels only to port 443. Services are inside the cluster and are reached directly.
 //! <https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/#proxy>
 
 use std::{
@@ -9,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{Request, Uri, header};
+use http::{Request, Uri, header, request::Builder};
 use http_body_util::Empty;
 use hyper_util::{
     client::{
@@ -48,6 +49,11 @@ pub(super) fn of(target: &Target) -> Option<Intercept> {
     if target.proxy.is_empty() {
         return of_environment(&ENVIRONMENT, target);
     }
+    of_kubeconfig(target)
+}
+
+/// The proxy that the target's kubeconfig names. `None` if it names none, or if its URL is not a proxy's.
+pub(super) fn of_kubeconfig(target: &Target) -> Option<Intercept> {
     Matcher::builder().all(target.proxy.as_str()).build().intercept(&uri(target)?)
 }
 
@@ -64,23 +70,56 @@ fn uri(target: &Target) -> Option<Uri> {
 
 /// Connects to a target through a proxy. An HTTPS proxy is verified with the target's TLS configuration.
 pub(super) async fn connect(proxy: &Intercept, target: &Target, config: &Arc<ClientConfig>) -> Result<Route, String> {
-    let (uri, failed) = (proxy.uri(), |error: String| format!("proxyconnect tcp: {error}"));
-    let host = uri.host().unwrap_or_default();
-    let address = |port: u16| format!("{host}:{}", uri.port_u16().unwrap_or(port));
-    match uri.scheme_str().unwrap_or_default() {
-        "http" => {
-            let stream = dial(&address(80)).await.map_err(failed)?;
-            tunnel(stream, proxy, target).await.map(Either::Left)
-        }
+    if is_socks(proxy) {
+        return socks(address(proxy, 1080), proxy, target).await.map(Either::Left);
+    }
+    let stream = dial_proxy(proxy, || Ok(Arc::clone(config))).await?;
+    tunnel(stream, proxy, target).await
+}
+
+/// Opens a connection for plain HTTP requests to a target, which [`plain_request`] builds. `HTTPS_PROXY` does not apply.
+pub(super) async fn connect_plain(target_address: &str, target: &Target) -> Result<Route, String> {
+    match of_kubeconfig(target) {
+        None => dial(target_address).await.map(Either::Left),
+        Some(proxy) if is_socks(&proxy) => socks(address(&proxy, 1080), &proxy, target).await.map(Either::Left),
+        Some(proxy) => dial_proxy(&proxy, || tls::config(target.trust(), None)).await,
+    }
+}
+
+/// Starts a plain HTTP request to a target. An HTTP proxy needs the absolute URL, and its credentials in every request.
+pub(super) fn plain_request(target: &Target) -> Builder {
+    let Some(proxy) = of_kubeconfig(target).filter(|proxy| !is_socks(proxy)) else {
+        return Request::builder().uri(&target.path);
+    };
+    let request = Request::builder().uri(format!("http://{}{}", target.authority(), target.path));
+    match proxy.basic_auth() {
+        Some(authorization) => request.header(header::PROXY_AUTHORIZATION, authorization),
+        None => request,
+    }
+}
+
+fn is_socks(proxy: &Intercept) -> bool {
+    matches!(proxy.uri().scheme_str(), Some("socks5" | "socks5h"))
+}
+
+fn address(proxy: &Intercept, default_port: u16) -> String {
+    let uri = proxy.uri();
+    format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(default_port))
+}
+
+/// Connects to an HTTP or HTTPS proxy. `config` is called only for the latter.
+async fn dial_proxy(proxy: &Intercept, config: impl FnOnce() -> Result<Arc<ClientConfig>, String>) -> Result<Route, String> {
+    let failed = |error: String| format!("proxyconnect tcp: {error}");
+    match proxy.uri().scheme_str().unwrap_or_default() {
+        "http" => dial(&address(proxy, 80)).await.map(Either::Left).map_err(failed),
         "https" => {
-            let name = host.trim_matches(['[', ']']).to_owned();
+            let name = proxy.uri().host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
             let name = ServerName::try_from(name).map_err(|error| failed(error.to_string()))?;
-            let stream = dial(&address(443)).await.map_err(failed)?;
-            let secured = TlsConnector::from(Arc::clone(config)).connect(name, stream).await;
-            let secured = secured.map_err(|error| failed(tls::reason(&error)))?;
-            tunnel(secured, proxy, target).await.map(|secured| Either::Right(Box::new(secured)))
+            let connector = TlsConnector::from(config().map_err(failed)?);
+            let stream = dial(&address(proxy, 443)).await.map_err(failed)?;
+            let secured = connector.connect(name, stream).await.map_err(|error| failed(tls::reason(&error)))?;
+            Ok(Either::Right(Box::new(secured)))
         }
-        "socks5" | "socks5h" => socks(address(1080), proxy, target).await.map(Either::Left),
         other => Err(failed(format!("unknown scheme {other:?}"))),
     }
 }
@@ -200,6 +239,60 @@ mod tests {
         }
         let (port, address) = asked_by("socks5").await;
         assert_eq!(address, format!("localhost:{port}"));
+    }
+
+    fn webhook_with_proxy(url: &str, proxy: &str) -> Result<Server, String> {
+        let kubeconfig = json!({ "clusters": [{ "cluster": { "server": url, "proxy-url": proxy } }] }).to_string();
+        Server::parse(kubeconfig.as_bytes(), |_| Ok(Vec::new()))
+    }
+
+    /// Responds to one request, and returns its head in lower case.
+    async fn respond_once(listener: &TcpListener) -> String {
+        let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            assert_ne!(stream.read_line(&mut head).await.unwrap(), 0);
+        }
+        stream.read_exact(&mut [0; b"{}".len()]).await.unwrap();
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue").await.unwrap();
+        head.to_lowercase()
+    }
+
+    #[tokio::test]
+    async fn plain_http_webhook_is_called_through_kubeconfig_proxy_url() {
+        let webhook = TcpListener::bind("localhost:0").await.unwrap();
+        let proxy = TcpListener::bind("localhost:0").await.unwrap();
+        let webhook_address = format!("localhost:{}", webhook.local_addr().unwrap().port());
+        let proxy_port = proxy.local_addr().unwrap().port();
+        let call = async |scheme: &str| {
+            let proxy_url = format!("{scheme}://me:secret@localhost:{proxy_port}");
+            let server = webhook_with_proxy(&format!("http://{webhook_address}/review"), &proxy_url).unwrap();
+            assert_eq!(server.post(&json!({}), Duration::from_secs(60)).await, Ok(json!(true)), "{proxy_url}");
+        };
+
+        let forwarded = async {
+            tokio::select! {
+                head = respond_once(&proxy) => head,
+                _ = webhook.accept() => panic!("the webhook was called directly"),
+            }
+        };
+        let ((), head) = tokio::join!(call("http"), forwarded);
+        assert!(head.starts_with(&format!("post http://{webhook_address}/review http/1.1\r\n")), "{head}");
+        assert!(head.contains("proxy-authorization: basic bwu6c2vjcmv0\r\n"), "{head}");
+
+        let (sender, mut receiver) = mpsc::channel(1);
+        tokio::spawn(async move { lead_by_socks(proxy.accept().await.unwrap().0, sender).await });
+        let ((), head) = tokio::join!(call("socks5"), respond_once(&webhook));
+        assert!(head.starts_with("post /review http/1.1\r\n") && !head.contains("proxy-authorization"), "{head}");
+        assert_eq!(receiver.try_recv(), Ok(webhook_address.clone()));
+    }
+
+    #[test]
+    fn unusable_proxy_url_is_refused_without_its_password() {
+        for proxy in ["ftp://me:secret@localhost:21", "http://me:secret@local host"] {
+            let error = webhook_with_proxy("https://localhost/", proxy).unwrap_err();
+            assert!(error.starts_with("proxy-url") && !error.contains("secret"), "{error}");
+        }
     }
 
     #[test]
