@@ -6,7 +6,8 @@ use kontiki_api::cidr::Cidr;
 
 use crate::endpoints::Family;
 
-/// Packet mark that requests SNAT to the node's address. It is cleared on use, or a tunnel's outer packet would inherit it.
+/// Packet mark that requests SNAT to the node's address. It is cleared after SNAT, or a tunnel's outer packet would inherit it.
+/// A filter chain clears it, because the kernel skips this table's NAT chain once another one has translated the packet.
 const MASQUERADE: &str = "0x4000";
 /// SNAT to the node's address with a random port. Otherwise two simultaneous connections can pick the same port, and one is
 /// dropped.
@@ -99,6 +100,7 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
     let service = format!("{ip} daddr . meta l4proto . th dport");
     let endpoints = endpoint_maps(ip);
     let node_port = format!("fib daddr type local {ip} daddr != {loopback} meta l4proto . th dport");
+    let is_marked = format!("meta mark & {MASQUERADE} == {MASQUERADE}");
     let guard = format!("ct state new {service} vmap @guarded");
     format!(
         "\
@@ -122,9 +124,13 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
            chain output {{ type nat hook output priority -100; policy accept; jump dispatch; }}\n\
            chain postrouting {{\n\
              type nat hook postrouting priority srcnat; policy accept;\n\
-             meta mark & {MASQUERADE} == {MASQUERADE} meta mark set meta mark xor {MASQUERADE} {MASQUERADE_STATEMENT}\n\
+             {is_marked} {MASQUERADE_STATEMENT}\n\
              {ip} saddr . {ip} daddr @hairpins ct status dnat {MASQUERADE_STATEMENT}\n\
              {way_out}\n\
+           }}\n\
+           chain unmark {{\n\
+             type filter hook postrouting priority srcnat + 1; policy accept;\n\
+             {is_marked} meta mark set meta mark xor {MASQUERADE}\n\
            }}\n\
            chain reject_all {{\n\
              meta l4proto tcp reject with tcp reset\n\
@@ -182,6 +188,27 @@ for address in ("fd00:1::3", "fd00:1::2"):
 print(heard.recvfrom(9)[1][0])
 END
 kill $pod"#;
+
+    /// Marks a datagram for masquerading, lets an earlier NAT chain translate it as the tunnel's does, and counts marked packets.
+    const EARLIER_NAT_SCRIPT: &str = r#"
+nft -f - << 'END'
+table inet tunnel {
+    chain marking { type filter hook output priority 0; udp dport 99 meta mark set 0x4001; }
+    chain leaving { type nat hook postrouting priority 90; snat ip to 127.0.0.1; snat ip6 to ::1; }
+    chain last { type filter hook postrouting priority 200; udp dport 99 meta mark 0x1 counter; }
+}
+END
+for address in 127.0.0.1 ::1; do echo x > /dev/udp/$address/99; done
+nft list chain inet tunnel last"#;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn masquerade_mark_is_cleared_if_another_table_translates_the_packet() {
+        let tables = [(Family::V4, "10.244.0.0/16"), (Family::V6, "fd00:1::/64")];
+        let script = tables.map(|(family, pod_cidr)| State::new(&table(family)).whole(&base(family, pod_cidr, true))).concat();
+        let chain = in_a_kernel(&script, EARLIER_NAT_SCRIPT);
+        assert!(chain.contains("counter packets 2 "), "{chain}");
+    }
 
     #[test]
     #[ignore = "needs root"]
