@@ -23,7 +23,7 @@ pub enum InjectedBug {
     ForwardedTwice,
     /// A lease expires before its TTL has elapsed.
     EarlyExpiry,
-    /// A restarted leader resumes leadership without an election.
+    /// Has no effect, because openraft cannot resume a term without an election. Part of the released API.
     LeaderRestored,
     /// Proposals are resent after a late rejection from a previous leader.
     LateRefusal,

@@ -27,11 +27,13 @@ def check_workspace() -> Artifacts:
 def find_library(dependency: dict[str, Any], artifacts: Artifacts) -> Path:
     """Cargo builds procedural macros and build dependencies, and writes only the metadata of other dependencies."""
     suffixes = (".so", ".rlib" if dependency["kind"] == "build" else ".rmeta")
-    package = f"#{dependency['name']}@{dependency['req'].strip('^=*')}"
-    for artifact in artifacts:
-        is_library = artifact["target"]["kind"][0] in ("lib", "rlib", "proc-macro")
-        if is_library and package in artifact["package_id"] and artifact["filenames"][0].endswith(suffixes):
-            return Path(artifact["filenames"][0])
+    name = f"#{dependency['name']}@"
+    # A release may require a version that the working tree has since replaced.
+    for package in (name + dependency["req"].strip("^=*"), name):
+        for artifact in artifacts:
+            is_library = artifact["target"]["kind"][0] in ("lib", "rlib", "proc-macro")
+            if is_library and package in artifact["package_id"] and artifact["filenames"][0].endswith(suffixes):
+                return Path(artifact["filenames"][0])
     raise FileNotFoundError(f"the working tree has no dependency {dependency['name']} {dependency['req']}.")
 
 

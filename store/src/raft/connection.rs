@@ -12,8 +12,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use pb::peer_client::PeerClient;
 use tokio::time::Instant;
@@ -22,7 +22,6 @@ use tonic::{Code, Request, Status};
 use super::framed::appends::AppendChannel;
 use super::framed::heartbeats::Heartbeats;
 use super::network::Network;
-use super::runtime;
 use super::snapshot::{Outgoing, SnapshotHandle};
 use super::traffic::Line;
 use super::types::{Config, Peer, Snapshot, Vote};
@@ -31,17 +30,9 @@ use crate::error::Error;
 use crate::fail_points::{self, FailPoint};
 use crate::metrics::peers::PeerCounters;
 
-/// Initial and maximum backoff for an unreachable peer. A recovered peer is detected within a second.
-const UNREACHABLE_PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(400));
-
-/// Multiplier for openraft's vote timeout. A longer timeout is safe: the candidate retries in the meantime, and a late response
-/// stays valid until the candidate starts another election.
+/// A vote request's deadline, in minimum election timeouts. On a machine whose CPUs are saturated no member responds within one.
+/// A late response is safe: it counts only for the election that requested it.
 const VOTE_TIMEOUT_FACTOR: u32 = 10;
-
-/// The backoff after `failures` consecutive failures.
-fn pause(failures: u32) -> Duration {
-    UNREACHABLE_PAUSE.0.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(UNREACHABLE_PAUSE.1)
-}
 
 /// Whether the time since the previous heartbeat indicates an overloaded leader. The threshold is etcd's.
 fn is_late(last: Option<Instant>, now: Instant, interval: Duration) -> bool {
@@ -57,8 +48,6 @@ pub struct Connection {
     counters: PeerCounters,
     /// Whether several appends may be in flight at once.
     pipelined: bool,
-    /// Number of consecutive failures to open an append stream.
-    failures: u32,
     /// The channel for streamed appends.
     appends: AppendChannel,
     heartbeats: Heartbeats,
@@ -79,7 +68,6 @@ impl Connection {
             client,
             counters,
             pipelined,
-            failures: 0,
             appends: AppendChannel::default(),
             heartbeats: Heartbeats::default(),
             beat: None,
@@ -149,13 +137,14 @@ fn messages(mut cluster: u64) -> impl FnMut(AppendEntriesRequest<Config>) -> pb:
     }
 }
 
-fn stream_result(response: &pb::AppendResponse) -> Result<StreamAppendResult<Config>, Malformed> {
+fn stream_result(response: &pb::AppendResponse) -> Result<AppendResult<Config>, Malformed> {
     use pb::append_response::Result::{Conflict, HigherVote, Partial, Success};
     let log_id = response.log_id.as_ref().map(wire::to_log_id);
     Ok(match response.result() {
         Success | Partial => Ok(log_id),
-        Conflict => Err(StreamAppendError::Conflict(log_id.ok_or(Malformed("conflict without a log ID"))?)),
-        HigherVote => Err(StreamAppendError::HigherVote(wire::to_vote(response.vote.as_ref())?)),
+        // Without a hint, the leader finds the matching entry by binary search.
+        Conflict => Err(AppendError::Conflict { log_id: log_id.ok_or(Malformed("conflict without a log ID"))?, hint: None }),
+        HigherVote => Err(AppendError::HigherVote(wire::to_vote(response.vote.as_ref())?)),
     })
 }
 
@@ -166,35 +155,37 @@ impl RaftNetworkV2<Config> for Connection {
         &mut self,
         rpc: AppendEntriesRequest<Config>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Config>, RPCError<Config>> {
+    ) -> Result<AppendResult<Config>, RPCError<Config>> {
         use pb::append_response::Result::{Conflict, HigherVote, Partial, Success};
         let cut_off = self.network.cut_off.load(Ordering::Relaxed);
         let message = pb::AppendRequest { cut_off, ..append_request(&rpc) };
-        let answer = self.client().append_once(request(message, option.hard_ttl())).await;
-        let answer = answer.map_err(|status| failed(&status))?.into_inner();
-        Ok(match answer.result() {
-            Success => AppendEntriesResponse::Success,
-            Partial => AppendEntriesResponse::PartialSuccess(answer.log_id.as_ref().map(wire::to_log_id)),
-            Conflict => AppendEntriesResponse::Conflict,
-            HigherVote => {
-                let vote = wire::to_vote(answer.vote.as_ref()).map_err(|error| malformed(&error))?;
-                AppendEntriesResponse::HigherVote(vote)
-            }
-        })
+        let response = self.client().append_once(request(message, option.hard_ttl())).await;
+        let response = response.map_err(|status| failed(&status))?.into_inner();
+        // A unary response omits a log ID that the request implies.
+        let log_id = match response.result() {
+            Success => rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id).as_ref().map(wire::log_id),
+            Conflict => rpc.prev_log_id.as_ref().map(wire::log_id),
+            Partial | HigherVote => response.log_id,
+        };
+        stream_result(&pb::AppendResponse { log_id, ..response }).map_err(|error| malformed(&error))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Config>, RPCError<Config>>>, RPCError<Config>>>
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Config>, RPCError<Config>>>, RPCError<Config>>>
     where
         S: Stream<Item = AppendEntriesRequest<Config>> + OptionalSend + Unpin + 'static,
     {
         if !self.pipelined {
+            // openraft sends no other heartbeat while it waits for this one, so a lost connection must end the wait.
+            let deadline = option.hard_ttl();
             let beats = futures::stream::unfold((self, input), move |(connection, mut input)| async move {
                 let append = input.next().await?;
-                Some((connection.heartbeat(&append).await, (connection, input)))
+                let response = tokio::time::timeout(deadline, connection.heartbeat(&append)).await;
+                let response = response.unwrap_or_else(|elapsed| Err(RPCError::Network(NetworkError::new(&elapsed))));
+                Some((response, (connection, input)))
             });
             return Box::pin(async move {
                 let beats: BoxStream<'s, _> = Box::pin(beats);
@@ -207,18 +198,11 @@ impl RaftNetworkV2<Config> for Connection {
             let tell =
                 move |message: pb::AppendRequest| pb::AppendRequest { cut_off: is_cut_off.load(Ordering::Relaxed), ..message };
             let requests = input.map(messages(self.network.cluster())).map(tell);
-            let answers = match self.appends.stream(&self.network, self.target, &self.url, requests).await {
-                Ok(answers) => answers,
-                Err(error) => {
-                    // openraft backs off only between the messages of a stream. If opening the stream fails, it would retry
-                    // immediately.
-                    self.failures = self.failures.saturating_add(1);
-                    self.counters.failures.inc();
-                    tokio::time::sleep(pause(self.failures)).await;
-                    return Err(unreachable(&error));
-                }
-            };
-            self.failures = 0;
+            let opened = self.appends.stream(&self.network, self.target, &self.url, requests).await;
+            let answers = opened.map_err(|error| {
+                self.counters.failures.inc();
+                unreachable(&error)
+            })?;
             let results = answers.map(|answer| {
                 let answer = answer.map_err(|error| unreachable(&error))?;
                 stream_result(&answer).map_err(|error| malformed(&error))
@@ -302,7 +286,7 @@ fn parts(outgoing: Outgoing) -> impl Stream<Item = pb::SnapshotChunk> + Send + '
 }
 
 impl Connection {
-    async fn heartbeat(&mut self, append: &AppendEntriesRequest<Config>) -> Result<StreamAppendResult<Config>, RPCError<Config>> {
+    async fn heartbeat(&mut self, append: &AppendEntriesRequest<Config>) -> Result<AppendResult<Config>, RPCError<Config>> {
         fail_points::pass(FailPoint::BeforeSave).await;
         let now = Instant::now();
         if is_late(self.beat.replace(now), now, self.network.interval) {
@@ -328,11 +312,10 @@ impl Connection {
         let message = pb::VoteRequest {
             vote: Some(wire::vote(&rpc.vote)),
             last_log_id: rpc.last_log_id.as_ref().map(wire::log_id),
-            leadership_transfer: rpc.leadership_transfer,
+            leadership_transfer: rpc.leadership_transfer_from.is_some(),
             pre_vote,
         };
         let time = option.hard_ttl() * VOTE_TIMEOUT_FACTOR;
-        runtime::wait(time);
         self.refresh_url();
         let mut client = self.network.voting_client(self.target, &self.url);
         let answer = client.vote(request(message, time)).await;
@@ -355,12 +338,6 @@ mod tests {
 
     use super::super::types::{Entry, LeaderId, LogId};
     use super::*;
-
-    #[test]
-    fn backoff_doubles_up_to_its_maximum() {
-        let pauses = [1, 2, 3, 4, 5, u32::MAX].map(|failures| pause(failures).as_millis());
-        assert_eq!(pauses, [50, 100, 200, 400, 400, 400]);
-    }
 
     #[test]
     fn a_heartbeat_is_late_after_two_intervals() {

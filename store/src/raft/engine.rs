@@ -21,7 +21,6 @@ use super::machine::Machine;
 use super::network::Network;
 use super::types::{Batch, LeaderId, Peer, Raft};
 use crate::error::Error;
-use crate::fault::{self, InjectedBug};
 use crate::{Options, StartError};
 
 /// A handle to a member's running Raft instance, shared by clones. After Raft stops, pending calls fail with [`Error::Stopped`].
@@ -105,9 +104,8 @@ fn config(options: &Options) -> Result<openraft::Config, String> {
         election_timeout_min: milliseconds(options.election.0),
         election_timeout_max: milliseconds(options.election.1),
         enable_pre_vote: Some(options.pre_vote),
-        // A leader that resumed its old term would have lost its commit index and serve stale reads. After a disk failure, it
-        // would also reuse indexes that its followers already hold.
-        enable_leader_restore: Some(fault::makes(InjectedBug::LeaderRestored)),
+        // A restarted leader would campaign without a pre-vote, and so depose its successor.
+        enable_leader_restore: Some(false),
         // If a follower's disk loses acknowledged entries, resend them, as a new leader would. Otherwise this leader would keep
         // counting the entries as replicated and forever send appends that conflict with the follower's log.
         allow_log_reversion: Some(true),
@@ -115,7 +113,7 @@ fn config(options: &Options) -> Result<openraft::Config, String> {
         max_in_snapshot_log_to_keep: options.keep_entries,
         replication_lag_threshold: options.keep_entries,
         // A recovered peer should be detected well within a second.
-        backoff: "50ms 100ms 200ms ...400ms".to_owned(),
+        backoff: Some("50ms 100ms 200ms ...400ms".to_owned()),
         // Installing may take a while on a slow disk.
         install_snapshot_timeout: 60_000,
         ..openraft::Config::default()

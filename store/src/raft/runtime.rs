@@ -1,8 +1,6 @@
 //! openraft's async runtime: tokio, except that a future can extend the timeout that openraft sets for it.
 //!
-//! openraft limits a vote request to the minimum election timeout. On a machine whose CPUs are saturated, no member responds in
-//! that time, and the cluster would have no leader for minutes. A late response is harmless, because openraft matches it to its
-//! election. etcd's members also wait for votes until the next election.
+//! The store itself extends no timeout. These items are part of the crate's released API, as is their use in [`super::types`].
 
 use std::cell::Cell;
 use std::convert::Infallible;

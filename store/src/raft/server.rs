@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_proto::kontiki::store::v1 as pb;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use pb::peer_server::Peer as PeerApi;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -64,24 +64,19 @@ pub(super) fn to_append(request: pb::AppendRequest) -> Result<AppendEntriesReque
 #[tonic::async_trait]
 impl PeerApi for PeerService {
     async fn append_once(&self, request: Request<pb::AppendRequest>) -> Result<Response<pb::AppendResponse>, Status> {
-        use pb::append_response::Result::{Conflict, HigherVote, Partial, Success};
+        use pb::append_response::Result::{Conflict, HigherVote, Success};
         let request = request.into_inner();
         let is_cut_off = request.cut_off;
         let answer = self.raft.append_entries(to_append(request)?).await.map_err(stopped)?;
-        if !is_cut_off && !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+        if !is_cut_off && !matches!(answer, Err(AppendError::HigherVote(_))) {
             self.core.heard.note();
         }
-        let (result, log_id, vote) = match answer {
-            AppendEntriesResponse::Success => (Success, None, None),
-            AppendEntriesResponse::PartialSuccess(log_id) => (Partial, log_id, None),
-            AppendEntriesResponse::Conflict => (Conflict, None, None),
-            AppendEntriesResponse::HigherVote(vote) => (HigherVote, None, Some(vote)),
+        let (result, vote) = match answer {
+            Ok(_) => (Success, None),
+            Err(AppendError::Conflict { .. }) => (Conflict, None),
+            Err(AppendError::HigherVote(vote)) => (HigherVote, Some(vote)),
         };
-        Ok(Response::new(pb::AppendResponse {
-            result: result as i32,
-            log_id: log_id.as_ref().map(wire::log_id),
-            vote: vote.as_ref().map(wire::vote),
-        }))
+        Ok(Response::new(pb::AppendResponse { result: result as i32, log_id: None, vote: vote.as_ref().map(wire::vote) }))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
@@ -92,7 +87,11 @@ impl PeerApi for PeerService {
         }
         let last_log_id = request.last_log_id.as_ref().map(wire::to_log_id);
         let mut sent_request = VoteRequest::new(wire::to_vote(request.vote.as_ref())?, last_log_id);
-        sent_request.leadership_transfer = request.leadership_transfer;
+        if request.leadership_transfer {
+            // The peer protocol does not name the leader that began the transfer, so it overrides the lease of whichever leader
+            // this member follows. That is safe, because no read relies on a leader's lease.
+            sent_request.leadership_transfer_from = Some(self.core.raft()?.vote().await?);
+        }
         let answer = if request.pre_vote { self.raft.pre_vote(sent_request).await } else { self.raft.vote(sent_request).await };
         let answer = answer.map_err(stopped)?;
         Ok(Response::new(pb::VoteResponse {

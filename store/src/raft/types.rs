@@ -60,7 +60,7 @@ pub type Vote = openraft::type_config::alias::VoteOf<Config>;
 /// A log entry.
 pub type Entry = openraft::type_config::alias::EntryOf<Config>;
 /// An entry's payload: blank, a batch or a membership.
-pub type Payload = openraft::EntryPayload<Batch, u64, Peer>;
+pub type Payload = openraft::EntryPayload<Batch, Membership>;
 /// Members and voters.
 pub type Membership = openraft::Membership<u64, Peer>;
 /// A membership and the ID of the log entry that set it.

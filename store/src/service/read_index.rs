@@ -1,8 +1,8 @@
 //! Linearizable reads: one quorum confirmation serves all waiting reads.
 //!
 //! A follower sends its vote with its read index request. If the follower and the leader form a quorum, no other member is
-//! contacted; otherwise the leader queries the voters for their latest vote. openraft's own linearizable read is not used: in
-//! 0.10.0-alpha.37, a long-delayed response can be counted as fresh. openraft 0.10.2 fixes that.
+//! contacted; otherwise the leader queries the voters for their latest vote. openraft's own linearizable read is not used,
+//! because it cannot count the follower's vote and so needs one more round trip.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -232,10 +232,7 @@ impl Real {
         self.apply_entry(openraft::EntryPayload::Normal(Batch(batch.into())))
     }
 
-    fn apply_entry(
-        &self,
-        payload: openraft::EntryPayload<crate::raft::types::Batch, u64, crate::raft::types::Peer>,
-    ) -> Vec<Result<String, Error>> {
+    fn apply_entry(&self, payload: crate::raft::types::Payload) -> Vec<Result<String, Error>> {
         let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index: self.index };
         let entry = Entry { log_id, payload };
         let state = self.state.as_ref().unwrap();

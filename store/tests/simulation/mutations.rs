@@ -33,7 +33,7 @@ const fn store(name: &'static str, bug: InjectedBug, found_by: &'static [&'stati
     Mutation { name, made: Injection::Store(bug), found_by, seed }
 }
 
-pub const MUTATIONS: [Mutation; 16] = [
+pub const MUTATIONS: [Mutation; 15] = [
     store("stale-read", InjectedBug::StaleRead, &["linearizability"], 1),
     store("skipped-event", InjectedBug::SkippedEvent, &["watch"], 1),
     store("repeated-event", InjectedBug::RepeatedEvent, &["watch"], 1),
@@ -43,7 +43,6 @@ pub const MUTATIONS: [Mutation; 16] = [
     store("purge-unflushed", InjectedBug::PurgeUnflushed, &["start", "panic"], 2),
     store("forwarded-twice", InjectedBug::ForwardedTwice, &["linearizability"], 1),
     store("early-expiry", InjectedBug::EarlyExpiry, &["lease"], 1),
-    store("leader-restored", InjectedBug::LeaderRestored, &["linearizability", "watch", "agreement"], 10),
     store("late-refusal", InjectedBug::LateRefusal, &["linearizability"], 31),
     store("cleans-too-much", InjectedBug::CleansTooMuch, &["past", "linearizability", "watch"], 3),
     store(

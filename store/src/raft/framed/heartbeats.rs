@@ -1,4 +1,4 @@
-//! Heartbeats to one peer. openraft waits for a response only until the next heartbeat is due. The connection and any handshake
+//! Heartbeats to one peer. The caller waits for a response only until the next heartbeat is due. The connection and any handshake
 //! in progress must survive that timeout. Otherwise every heartbeat would restart the handshake, and a slightly slow peer would
 //! never be reached.
 

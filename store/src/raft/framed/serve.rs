@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::{SinkExt, Stream, StreamExt, future};
 use kontiki_proto::kontiki::store::v1 as pb;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 use parking_lot::Mutex;
 use pb::append_response::Result::{Conflict, HigherVote, Success};
 use tokio::io::AsyncReadExt;
@@ -126,7 +126,7 @@ fn in_order(core: Arc<Core>, raft: &Raft, requests: Requests, flags: Arc<Mutex<V
     let answers = raft.stream_append(requests).filter_map(move |answer| {
         fail_points::reach(FailPoint::BeforeFollowerSend);
         let flags = flags.lock().pop_front().unwrap_or_default();
-        if !flags.is_cut_off && matches!(answer, Ok(Ok(_) | Err(StreamAppendError::Conflict(_)))) {
+        if !flags.is_cut_off && matches!(answer, Ok(Ok(_) | Err(AppendError::Conflict { .. }))) {
             core.heard.note();
         }
         future::ready(match answer {
@@ -134,10 +134,10 @@ fn in_order(core: Arc<Core>, raft: &Raft, requests: Requests, flags: Arc<Mutex<V
             Ok(Ok(log_id)) => {
                 Some(pb::AppendResponse { result: Success as i32, log_id: log_id.as_ref().map(wire::log_id), vote: None })
             }
-            Ok(Err(StreamAppendError::Conflict(log_id))) => {
+            Ok(Err(AppendError::Conflict { log_id, .. })) => {
                 Some(pb::AppendResponse { result: Conflict as i32, log_id: Some(wire::log_id(&log_id)), vote: None })
             }
-            Ok(Err(StreamAppendError::HigherVote(vote))) => {
+            Ok(Err(AppendError::HigherVote(vote))) => {
                 Some(pb::AppendResponse { result: HigherVote as i32, log_id: None, vote: Some(wire::vote(&vote)) })
             }
             // Raft has stopped, which also ends the connection.
