@@ -6,6 +6,7 @@ set -euo pipefail
 case ${1:-0.1.0} in
   0.1.0) commit=c8a62c390f7cdb49b48e4b132dc15de1670697b6 ;;
   0.2.0) commit=f6f1eee5fd04c766065e732175aeded795fe3ed5 ;;
+  0.3.0) commit=b89954a50725261787777a639da15a96006aa46d ;;
   *) echo "unknown release $1" >&2 && exit 2 ;;
 esac
 [ "${2:-}" != --commit ] || { echo "$commit" && exit; }

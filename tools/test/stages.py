@@ -21,7 +21,7 @@ IS_X86_64 = platform.machine() == "x86_64"
 #: The exit status of a script that cannot run on this machine, as in Automake.
 SKIPPED = 77
 
-RELEASES = ("0.1.0", "0.2.0")
+RELEASES = ("0.1.0", "0.2.0", "0.3.0")
 SIMULATION = "cargo test --locked --workspace --features kontiki-store/simulation --test simulation"
 WITHOUT_UPGRADES = "not test(/^upgrade::/)"
 ON_CONTAINERD = (

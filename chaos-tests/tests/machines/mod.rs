@@ -41,7 +41,8 @@ const TESTS: &[(&str, Test)] = &[
     ("a_backup_restores_the_cluster_on_other_machines", backups::restore_from_directory),
     ("certificates_renew_themselves", certificates::renewal),
     ("the_released_data_opens_and_its_flags_exist", released::data_and_flags),
-    ("the_server_and_the_backup_of_0_2_0_open", released::server_and_backup),
+    ("the_server_and_the_backup_of_0_2_0_open", released::server_and_backup_of_0_2_0),
+    ("the_server_and_the_backup_of_0_3_0_open", released::server_and_backup_of_0_3_0),
 ];
 
 pub fn cases() -> Vec<Case> {

@@ -5,6 +5,7 @@
 //! - `0.1.0/expected.json`: the keys under `/k/` at the latest revision and at revision 250.
 //! - `0.1.0/flags.txt`: every flag of every subcommand.
 //! - `0.2.0/server.tar.xz`: the directory of a killed server and a backup. The private keys belong to a throwaway cluster.
+//! - `0.3.0/server.tar.xz`: the same after a CA rotation, with an Ingress, a ServiceAccount token and a revoked user's kubeconfig.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +17,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use kontiki_chaos_tests::{cluster::text, host::Host, machine::Machine, process::Running};
+use kontiki_chaos_tests::{
+    cluster::text,
+    host::Host,
+    kubectl::{self, Kubectl},
+    machine::Machine,
+    process::Running,
+};
 use serde_json::{Value, json};
 
 use crate::wait;
@@ -43,8 +50,32 @@ pub fn data_and_flags(host: &Host) -> Result<()> {
     check_flags(host, release)
 }
 
-pub fn server_and_backup(host: &Host) -> Result<()> {
-    let (release, files) = (Path::new(RELEASE).with_file_name("0.2.0"), host.directory().display());
+pub fn server_and_backup_of_0_2_0(host: &Host) -> Result<()> {
+    server_and_backup(host, "0.2.0", |_| Ok(()))
+}
+
+pub fn server_and_backup_of_0_3_0(host: &Host) -> Result<()> {
+    server_and_backup(host, "0.3.0", |server| {
+        server.kontiki("get -n kept ingress web")?;
+        let revoked = Kubectl::new(&kubectl::program()?, &host.directory().join("revoked.kubeconfig"));
+        let url = server.url();
+        let error = revoked.run(&["--server", &url, "get", "--raw", "/api"]).err().context("the revoked user is served")?;
+        ensure!(format!("{error:#}").contains("logged in"), "{error:#}");
+
+        // The server's certificate must be trusted, so only the user is replaced.
+        let token = fs::read_to_string(host.directory().join("service-account-token"))?;
+        let pod = host.directory().join("pod.kubeconfig");
+        fs::copy(host.directory().join("revoked.kubeconfig"), &pod)?;
+        let pod = Kubectl::new(&kubectl::program()?, &pod);
+        pod.run(&["config", "set-credentials", "pod", "--token", token.trim()])?;
+        pod.run(&["--server", &url, "--user", "pod", "get", "--raw", "/api"]).map(drop)
+    })
+}
+
+/// Starts a server on a release's data, and another on its backup. Each must hold the recorded objects and pass `check`.
+fn server_and_backup(host: &Host, version: &str, check: impl Fn(&Machine<'_>) -> Result<()>) -> Result<()> {
+    let release = Path::new(RELEASE).with_file_name(version);
+    let files = host.directory().display();
     text(&Command::new("tar").arg("-xf").arg(release.join("server.tar.xz")).current_dir(host.directory()).output()?)?;
     let expected: Value = serde_json::from_slice(&fs::read(release.join("expected.json"))?)?;
     for (number, part) in [(1, "data"), (2, "backup")] {
@@ -60,6 +91,7 @@ pub fn server_and_backup(host: &Host) -> Result<()> {
                 ensure!(found.get(field).unwrap_or(&found["metadata"][field]) == value, "{part}: {field} of {name} differs");
             }
         }
+        check(&server).context(part)?;
     }
     check_flags(host, &release)
 }

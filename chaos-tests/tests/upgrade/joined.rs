@@ -1,4 +1,4 @@
-//! A cluster that 0.2.0 formed with `--cluster-init` and `--join` is upgraded one machine at a time, under writes.
+//! A cluster that a release formed with `--cluster-init` and `--join` is upgraded one machine at a time, under writes.
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::binary, host::Host, machine::Machine, suites::Test};
@@ -12,12 +12,15 @@ use crate::{
     wait,
 };
 
-pub const TESTS: &[(&str, Test)] = &[("writes_pods_volumes_and_images_survive", upgrade)];
+pub const TESTS: &[(&str, Test)] = &[
+    ("writes_pods_volumes_and_images_of_0_2_0_survive", |host| upgrade(host, "0.2.0")),
+    ("writes_pods_volumes_and_images_of_0_3_0_survive", |host| upgrade(host, "0.3.0")),
+];
 
-fn upgrade(host: &Host) -> Result<()> {
+fn upgrade(host: &Host, version: &str) -> Result<()> {
     let mut machines = (1..=4).map(|number| Machine::new(host, &format!("m{number}"), number)).collect::<Result<Vec<_>>>()?;
     for machine in &mut machines {
-        machine.binary = released_binary("0.2.0")?;
+        machine.binary = released_binary(version)?;
     }
     let (server, agent) = init(&mut machines[0], "--disable-agent")?;
     let server = server + " --disable-agent";

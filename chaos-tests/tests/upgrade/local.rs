@@ -20,6 +20,7 @@ pub const TESTS: &[(&str, Test)] = &[
     ("up_keeps_the_data_and_the_workloads_of_0_2_0", |host| {
         upgrade(host, "0.2.0").and_then(|()| key_rotates_and_tokens_expire(host))
     }),
+    ("up_keeps_the_data_and_the_workloads_of_0_3_0", |host| upgrade(host, "0.3.0")),
 ];
 
 fn upgrade(host: &Host, version: &str) -> Result<()> {
