@@ -13,6 +13,10 @@ use crate::state::store::State;
 pub fn go_on_alone(options: &Options, member_id: u64, log: &LogStore, state: &State) -> Result<(), StartError> {
     let unusable = |error: &dyn std::error::Error| StartError::Raft(format!("cannot force a new cluster: {error}"));
     let (applied, _) = state.applied();
+    // The vote is lost with the log. Raft requires a leader's term to be later than that of every existing entry.
+    if let Some(applied) = applied {
+        log.assume_vote(applied.leader_id.term, member_id);
+    }
     let rest = log.read_from(applied.map_or(0, |applied| applied.index + 1)).map_err(|error| unusable(&error))?;
     state.apply(rest).map_err(|error| unusable(&error))?;
     let own = options.initial_cluster.iter().filter(|(name, _)| *name == options.name).map(|(_, url)| url.clone());

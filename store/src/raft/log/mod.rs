@@ -79,6 +79,12 @@ impl LogStore {
         self.shared.memory.lock().vote.is_some()
     }
 
+    /// Replaces a lost vote with one for `member_id` in `term`, so that the next election starts a later term. The vote is not
+    /// written, because that election writes its own.
+    pub fn assume_vote(&self, term: u64, member_id: u64) {
+        self.shared.memory.lock().vote.get_or_insert(Vote::new(term, member_id));
+    }
+
     /// The first index that has not been purged.
     #[must_use]
     pub fn begin(&self) -> u64 {
