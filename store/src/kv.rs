@@ -31,6 +31,11 @@ pub trait Kv: Send + Sync + 'static {
     async fn delete_range(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error>;
     /// Executes a transaction atomically at one revision. Acknowledged once a quorum has fsynced it.
     async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error>;
+    /// Like [`Self::txn`], but not subject to the quota or to NOSPACE alarms, which stay in force for all other writes. The caller
+    /// must bound what it writes this way. etcd's protocol has no such request, so a remote store runs an ordinary transaction.
+    async fn txn_over_quota(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+        self.txn(request).await
+    }
     /// Discards history before a revision.
     async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error>;
     /// Starts a watch. Events arrive in revision order, with none lost or repeated. The events of one revision are never split

@@ -136,6 +136,13 @@ impl Kv for Rooted {
         Ok(answer)
     }
 
+    async fn txn_over_quota(&self, mut request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+        self.root.send_transaction(&mut request);
+        let mut response = self.store.txn_over_quota(request).await?;
+        self.root.receive_transaction(&mut response);
+        Ok(response)
+    }
+
     async fn watch(&self, mut request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
         self.root.send([&mut request.key, &mut request.range_end]);
         let (root, mut answers) = (self.root.clone(), self.store.watch(request).await?);

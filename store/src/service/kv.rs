@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use wire_pb::proposal::Operation;
 
 use super::handle::Handle;
-use super::read_index;
-use crate::auth::Auth;
+use super::{propose, read_index};
+use crate::auth::{Auth, Caller};
 use crate::error::Error;
 use crate::kv::{Kv, Leadership};
 use crate::metrics::requests::Served;
@@ -122,6 +122,20 @@ impl Kv for Handle {
         }
         match self.propose(Operation::Txn(request)).await? {
             (Outcome::Txn(response), header) => Ok(pb::TxnResponse { header: Some(header), ..response }),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn txn_over_quota(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+        if self.caller != Caller::Trusted || check::is_read_only(&request) {
+            return self.txn(request).await;
+        }
+        check::txn(&request, self.core.options.txn_operations_max)?;
+        self.served().transactions.inc();
+        let decided = propose::submit_over_quota(&self.core, Operation::Txn(request)).await?;
+        let header = pb::ResponseHeader { raft_term: decided.term, ..self.core.state.header(decided.revision) };
+        match decided.result? {
+            Outcome::Txn(response) => Ok(pb::TxnResponse { header: Some(header), ..response }),
             _ => Err(mismatch()),
         }
     }
@@ -242,7 +256,7 @@ mod tests {
     use wire_pb::auth_change::Change;
 
     use super::*;
-    use crate::auth::{Caller, ROOT};
+    use crate::auth::ROOT;
     use crate::state::tests::Real;
 
     #[test]

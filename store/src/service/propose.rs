@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use wire_pb::proposal::Operation;
 
 use super::core::Core;
+use super::quota;
 use super::waiters::Answer;
 use crate::auth::Caller;
 use crate::error::Error;
@@ -24,22 +25,37 @@ use crate::raft::types::LeaderId;
 const IN_FLIGHT_MAX: usize = 3;
 /// Delay after a rejected batch, before the leader is looked up again.
 const REFUSED_PAUSE: Duration = Duration::from_millis(5);
+/// Enough for each member of a large cluster to raise its alarm during a different attempt.
+const OVER_QUOTA_ATTEMPTS: usize = 8;
 
 /// Proposes an operation and waits for its result.
 pub async fn submit(core: &Core, caller: &Caller, operation: Operation) -> Answer {
-    submit_to(core, caller, operation, None).await
+    submit_to(core, caller, operation, None, false).await
 }
 
 /// Proposes an internal operation that is valid only under `leader`.
 pub async fn submit_under(core: &Core, leader: LeaderId, operation: Operation) -> Answer {
-    submit_to(core, &Caller::Trusted, operation, Some(leader)).await
+    submit_to(core, &Caller::Trusted, operation, Some(leader), false).await
 }
 
-async fn submit_to(core: &Core, caller: &Caller, operation: Operation, only: Option<LeaderId>) -> Answer {
+/// Proposes an internal operation that the NOSPACE alarms do not block.
+pub(super) async fn submit_over_quota(core: &Core, operation: Operation) -> Answer {
+    // An alarm that is raised while the proposal is in flight still blocks it. This member has applied that alarm by the time it
+    // has the result, so the next attempt suspends it too.
+    for _ in 1..OVER_QUOTA_ATTEMPTS {
+        let decided = submit_to(core, &Caller::Trusted, operation.clone(), None, true).await?;
+        if !matches!(decided.result, Err(Error::NoSpace)) {
+            return Ok(decided);
+        }
+    }
+    submit_to(core, &Caller::Trusted, operation, None, true).await
+}
+
+async fn submit_to(core: &Core, caller: &Caller, operation: Operation, only: Option<LeaderId>, is_over_quota: bool) -> Answer {
     if size(&operation) > core.options.request_bytes_max {
         return Err(Error::RequestTooLarge);
     }
-    let (number, receiver) = core.waiters.submit(caller, operation, only)?;
+    let (number, receiver) = core.waiters.register(caller, operation, only, is_over_quota)?;
     let forget = Forget { core, number };
     let answer = tokio::select! {
         answer = tokio::time::timeout(PROPOSAL_TIMEOUT, receiver) => answer,
@@ -221,7 +237,11 @@ async fn send(core: &Core, leader: LeaderId, numbers: Vec<u64>) {
         };
         wire_pb::Proposal { proposer, number, operation: Some(operation), user, auth_revision }
     };
-    let proposals = taken.into_iter().map(proposal).collect();
+    let mut proposals = taken.into_iter().map(proposal).collect();
+    let over_quota = core.waiters.over_quota(&numbers);
+    if !over_quota.is_empty() {
+        proposals = quota::suspend_alarms(proposals, &over_quota, &core.state.alarms());
+    }
     let batch = wire_pb::Batch { proposals }.encode_to_vec().into();
     let accepted = if leader.node_id == core.member_id {
         core.propose_here(leader, batch).await

@@ -1,11 +1,12 @@
 //! The storage quota for keys and values. Raises the NOSPACE alarm when the quota is exhausted, including by writes through other
 //! members, and clears it when space is available again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op::Request};
-use kontiki_proto::kontiki::store::v1::proposal::Operation;
+use kontiki_proto::kontiki::store::v1::{Proposal, proposal::Operation};
 
 use super::core::Core;
 use super::propose;
@@ -87,6 +88,31 @@ async fn wait_for_space(core: &Core, cost: u64) -> Result<(), Error> {
     Err(Error::NoSpace)
 }
 
+/// Surrounds each proposal whose number is in `exempt` with operations that clear the NOSPACE alarms and raise them again.
+///
+/// A batch is one log entry, so no other write can come between them, and members of every version apply them alike. An alarm that
+/// its member clears while the batch is in flight is raised again, until that member's next check.
+pub(super) fn suspend_alarms(proposals: Vec<Proposal>, exempt: &[u64], alarms: &BTreeSet<(i32, u64)>) -> Vec<Proposal> {
+    let change_all = |action: AlarmAction| {
+        alarms.iter().filter(|(alarm, _)| *alarm == pb::AlarmType::Nospace as i32).map(move |&(alarm, member_id)| {
+            let request = pb::AlarmRequest { action: action as i32, member_id, alarm };
+            // Without a proposer, no member waits for the result.
+            Proposal { operation: Some(Operation::Alarm(request)), ..Proposal::default() }
+        })
+    };
+    let mut batch = Vec::new();
+    for proposal in proposals {
+        if exempt.contains(&proposal.number) {
+            batch.extend(change_all(AlarmAction::Deactivate));
+            batch.push(proposal);
+            batch.extend(change_all(AlarmAction::Activate));
+        } else {
+            batch.push(proposal);
+        }
+    }
+    batch
+}
+
 /// Whether this member's NOSPACE alarm is active.
 fn is_raised(core: &Core) -> bool {
     core.state.alarms().contains(&(pb::AlarmType::Nospace as i32, core.member_id))
@@ -137,6 +163,28 @@ mod tests {
         let branch = |bytes| vec![pb::RequestOp { request: Some(Request::RequestPut(put(bytes))) }];
         let txn = pb::TxnRequest { compare: vec![], success: branch(10), failure: branch(100) };
         assert_eq!(cost(&Operation::Txn(txn)), 151, "the larger branch counts");
+    }
+
+    #[test]
+    fn suspended_alarms_still_block_the_other_writes_of_a_batch() {
+        let alarm = |member_id| {
+            let alarm = pb::AlarmType::Nospace as i32;
+            Operation::Alarm(pb::AlarmRequest { action: AlarmAction::Activate as i32, member_id, alarm })
+        };
+        let mut real = crate::state::tests::Real::new();
+        real.apply(&[alarm(1), alarm(2)]);
+        let state = real.state.clone().unwrap();
+        let raised = state.alarms();
+        let put = |number: u64| {
+            let request = pb::PutRequest { key: number.to_string().into(), ..Default::default() };
+            Proposal { number, operation: Some(Operation::Put(request)), ..Proposal::default() }
+        };
+        let batch = suspend_alarms([1, 2, 3].map(put).into(), &[2], &raised);
+        let operations: Vec<_> = batch.iter().filter_map(|proposal| proposal.operation.clone()).collect();
+        let results = real.apply(&operations);
+        let puts = batch.iter().zip(&results).filter(|(proposal, _)| proposal.number > 0);
+        assert_eq!(puts.map(|(_, result)| result.is_ok()).collect::<Vec<_>>(), [false, true, false]);
+        assert_eq!(state.alarms(), raised);
     }
 
     #[test]

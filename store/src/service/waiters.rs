@@ -30,6 +30,8 @@ struct Pending {
     sent: Option<LeaderId>,
     /// If set, the only leader under which the proposal is valid.
     only: Option<LeaderId>,
+    /// Whether NOSPACE alarms do not apply to the proposal.
+    is_over_quota: bool,
 }
 
 struct Inner {
@@ -73,6 +75,17 @@ impl Waiters {
         operation: Operation,
         only: Option<LeaderId>,
     ) -> Result<(u64, oneshot::Receiver<Answer>), Error> {
+        self.register(caller, operation, only, false)
+    }
+
+    /// Like [`Self::submit`], for a proposal that may be exempt from the quota.
+    pub(super) fn register(
+        &self,
+        caller: &Caller,
+        operation: Operation,
+        only: Option<LeaderId>,
+        is_over_quota: bool,
+    ) -> Result<(u64, oneshot::Receiver<Answer>), Error> {
         let (waiter, receiver) = oneshot::channel();
         let permit = self.queue.try_reserve().map_err(|error| match error {
             mpsc::error::TrySendError::Full(()) => Error::TooManyRequests,
@@ -82,7 +95,7 @@ impl Waiters {
             let mut inner = self.inner.lock();
             inner.next += 1;
             let number = inner.next;
-            inner.pending.insert(number, Pending { caller: caller.clone(), operation, waiter, sent: None, only });
+            inner.pending.insert(number, Pending { caller: caller.clone(), operation, waiter, sent: None, only, is_over_quota });
             number
         };
         permit.send(number);
@@ -112,6 +125,12 @@ impl Waiters {
             }
         }
         Some(taken)
+    }
+
+    /// The proposals among `numbers` that are exempt from the quota.
+    pub(super) fn over_quota(&self, numbers: &[u64]) -> Vec<u64> {
+        let inner = self.inner.lock();
+        numbers.iter().copied().filter(|number| inner.pending.get(number).is_some_and(|pending| pending.is_over_quota)).collect()
     }
 
     /// Calls `read` on a pending operation, e.g. to get its size.

@@ -306,6 +306,10 @@ async fn writes_over_quota_are_rejected_until_space_is_freed() {
     }
     assert!(a.status().await.unwrap().raft_applied_index < before + 10, "repeatedly rejected writes do not each add a log entry");
     assert_eq!(a.put(put("k", "")).await, Err(Error::NoSpace), "small writes are also rejected while the alarm is active");
+    let operation = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put("exempt", "1"))) };
+    let exempt = pb::TxnRequest { success: vec![operation], ..Default::default() };
+    assert_eq!(a.txn(exempt.clone()).await, Err(Error::NoSpace));
+    assert!(a.txn_over_quota(exempt).await.unwrap().succeeded);
     assert!(http_get(first.0, "/health").await.contains("ALARM NOSPACE"));
     assert!(http_get(first.0, "/health?exclude=NOSPACE").await.contains(r#""health":"true""#));
     a.delete_range(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();

@@ -35,16 +35,28 @@ fn encryption_key(request: &pb::TxnRequest) -> Option<&str> {
     })
 }
 
+/// Commits `request` with `commit`, unless its encryption key is fenced.
+async fn unless_fenced<F>(request: pb::TxnRequest, commit: impl FnOnce(pb::TxnRequest) -> F) -> Result<pb::TxnResponse, Error>
+where
+    F: Future<Output = Result<pb::TxnResponse, Error>>,
+{
+    let Some(marker) = encryption_key(&request).map(marker) else { return commit(request).await };
+    let outer = commit(storage::transaction(vec![storage::is_at(marker, 0)], vec![Request::RequestTxn(request)])).await?;
+    match outer.responses.into_iter().next().and_then(|operation| operation.response) {
+        Some(Response::ResponseTxn(inner)) => Ok(pb::TxnResponse { header: outer.header, ..inner }),
+        // The API server responds with 503 to an error that contains "unavailable".
+        _ => Err(Error::Internal("writing Secrets is unavailable until this server loads the new encryption key".to_owned())),
+    }
+}
+
 #[async_trait]
 impl<S: Kv> Kv for Fenced<S> {
     async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        let Some(marker) = encryption_key(&request).map(marker) else { return self.0.txn(request).await };
-        let outer = self.0.txn(storage::transaction(vec![storage::is_at(marker, 0)], vec![Request::RequestTxn(request)])).await?;
-        match outer.responses.into_iter().next().and_then(|operation| operation.response) {
-            Some(Response::ResponseTxn(inner)) => Ok(pb::TxnResponse { header: outer.header, ..inner }),
-            // The API server responds with 503 to an error that contains "unavailable".
-            _ => Err(Error::Internal("writing Secrets is unavailable until this server loads the new encryption key".to_owned())),
-        }
+        unless_fenced(request, |request| self.0.txn(request)).await
+    }
+
+    async fn txn_over_quota(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+        unless_fenced(request, |request| self.0.txn_over_quota(request)).await
     }
 
     async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
