@@ -10,7 +10,12 @@ use kontiki_proto::api::{Encoding, Outcome};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{audit, auth::UserInfo, request::RequestInfo, warnings::Warnings};
+use crate::{
+    audit,
+    auth::{UserInfo, streams::Lifetime},
+    request::RequestInfo,
+    warnings::Warnings,
+};
 
 /// An authenticated request.
 pub struct Call {
@@ -37,13 +42,16 @@ pub struct Call {
     pub grpc: Option<Encoding>,
     /// Set for a list or watch of an informer in this process.
     pub handoff: Option<Handoff>,
+    /// Set for a stream that a bearer token opened.
+    pub lifetime: Option<Lifetime>,
 }
 
 impl Call {
     /// A request with a parsed URL and no body.
     #[must_use]
     pub fn new(user: Arc<UserInfo>, info: RequestInfo, mut head: http::request::Parts, peer: Option<IpAddr>) -> Self {
-        Self { upgrade: Mutex::new(head.extensions.remove()), ..Self::with_headers(user, info, head.headers, peer) }
+        let upgrade = Mutex::new(head.extensions.remove());
+        Self { upgrade, lifetime: head.extensions.remove(), ..Self::with_headers(user, info, head.headers, peer) }
     }
 
     /// A request that cannot upgrade a connection.
@@ -61,6 +69,7 @@ impl Call {
             until: None,
             grpc: None,
             handoff: None,
+            lifetime: None,
         }
     }
 
@@ -72,11 +81,17 @@ impl Call {
         Self { body: Bytes::from(body.to_string()), ..call }
     }
 
-    /// Spawns the task that serves an upgraded connection after the response. The audit event completes when the task ends.
+    /// Spawns the task that serves an upgraded connection after the response, until its token is invalid. The audit event
+    /// completes when the task ends.
     pub fn spawn_session(&self, task: impl Future<Output = ()> + Send + 'static) {
         let entry = self.entry.clone();
+        let lifetime = self.lifetime.clone();
+        let task = Box::pin(task);
         tokio::spawn(async move {
-            task.await;
+            match lifetime {
+                Some(lifetime) => lifetime.run(task).await.unwrap_or_default(),
+                None => task.await,
+            }
             drop(entry);
         });
     }

@@ -32,7 +32,7 @@ use crate::{
     admission::{self, Chain},
     aggregation::{self, Aggregator},
     audit,
-    auth::{Authenticator, StoredObjects, UserInfo, openid::Issuers},
+    auth::{Authenticator, StoredObjects, UserInfo, openid::Issuers, streams::TokenStreams},
     authorization::{self, Access},
     cache,
     documents::Documents,
@@ -113,6 +113,7 @@ pub struct ApiServer {
     pub counters: Requests,
     pub(crate) gate: Arc<Dispatcher>,
     pub(crate) listed_views: ListedViews,
+    pub(crate) token_streams: TokenStreams,
     /// Cancelled once the cluster's bootstrap objects exist.
     bootstrapped: CancellationToken,
     extra_routes: OnceLock<Arc<dyn ExtraRoutes>>,
@@ -188,11 +189,13 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
             counters,
             gate,
             listed_views: ListedViews::default(),
+            token_streams: TokenStreams::default(),
             bootstrapped: CancellationToken::new(),
             extra_routes: OnceLock::new(),
         }
     });
     loopback::connect(&server);
+    tokio::spawn(crate::auth::streams::run(Arc::clone(&server)));
     let handle = Handle { server };
     tokio::spawn(crate::custom::controller::run(handle.clone(), handle.server.shutdown.clone()));
     tokio::spawn(crate::policy::status::run(handle.server.storage.clone(), handle.server.shutdown.clone()));

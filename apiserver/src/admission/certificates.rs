@@ -104,7 +104,7 @@ fn validation_error(new: &Value, old: &Value) -> Option<FieldError> {
 }
 
 /// Whether the user is authorized for `verb` on the signer, by its name or its `domain/*` wildcard.
-async fn may(context: &Context, user: &UserInfo, verb: &str, signer: &str) -> bool {
+async fn may(context: &Context, user: &UserInfo, verb: &str, signer: &str) -> Result<bool, Status> {
     let domain = signer.split_once('/').map_or(signer, |(domain, _)| domain);
     for name in [signer.to_owned(), format!("{domain}/*")] {
         let attributes = Attributes {
@@ -115,11 +115,11 @@ async fn may(context: &Context, user: &UserInfo, verb: &str, signer: &str) -> bo
             name,
             ..Attributes::default()
         };
-        if context.access.decide(user, &attributes).await.is_allowed() {
-            return true;
+        if context.access.decide(user, &attributes).await?.is_allowed() {
+            return Ok(true);
         }
     }
-    false
+    Ok(false)
 }
 
 /// Requires the `approve` permission on the signer to update a CSR's approval.
@@ -137,7 +137,7 @@ impl Plugin for CertificateApproval {
 
     async fn validate(&self, context: &Context, request: &Request<'_>, _: &Value, old: &Value) -> Result<(), Status> {
         let signer = text(old, "/spec/signerName");
-        if may(context, request.user, "approve", signer).await {
+        if may(context, request.user, "approve", signer).await? {
             return Ok(());
         }
         Err(request.forbidden(format!("user not permitted to approve requests with signerName {signer:?}")))
@@ -159,7 +159,7 @@ impl Plugin for CertificateSigning {
 
     async fn validate(&self, context: &Context, request: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
         let signer = text(old, "/spec/signerName");
-        if !is_signed_or_failed(new, old) || may(context, request.user, "sign", signer).await {
+        if !is_signed_or_failed(new, old) || may(context, request.user, "sign", signer).await? {
             return Ok(());
         }
         Err(request.forbidden(format!("user not permitted to sign requests with signerName {signer:?}")))
@@ -285,7 +285,7 @@ mod tests {
         for (verb, signer, expected) in
             [("approve", "a.io/b", true), ("approve", "a.io/x", false), ("approve", "c.io/x", true), ("sign", "a.io/b", false)]
         {
-            assert_eq!(may(handle.server().admission.context(), &jane, verb, signer).await, expected, "{verb} {signer}");
+            assert_eq!(may(handle.server().admission.context(), &jane, verb, signer).await, Ok(expected), "{verb} {signer}");
         }
     }
 

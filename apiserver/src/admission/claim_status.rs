@@ -45,6 +45,9 @@ impl Plugin for ResourceClaimStatus {
             let wanted = attributes(request, verb, "binding", "");
             if let Err(refused) = context.access.authorize(request.user, &Attributes { namespace: String::new(), ..wanted }).await
             {
+                if refused.code == 503 {
+                    return Err(refused);
+                }
                 let why = format!(
                     "changing status.allocation or status.reservedFor requires resource=\"resourceclaims/binding\", verb=\"{verb}\" permission: {}",
                     refused.message
@@ -57,6 +60,9 @@ impl Plugin for ResourceClaimStatus {
         let verbs = verbs(request.user, &new["allocation"], verb);
         for driver in drivers {
             if let Err(refused) = authorize_driver(context, request, &verbs, driver).await {
+                if refused.code == 503 {
+                    return Err(refused);
+                }
                 let why = format!(
                     "changing status.devices requires resource=\"resourceclaims/driver\", verb=\"[{}]\" permission: {}",
                     verbs.join(" "),
@@ -90,6 +96,7 @@ async fn authorize_driver(context: &Context, request: &Request<'_>, verbs: &[Str
     for verb in verbs {
         match context.access.authorize(request.user, &attributes(request, verb, "driver", driver)).await {
             Ok(()) => return Ok(()),
+            Err(unavailable) if unavailable.code == 503 => return Err(unavailable),
             Err(refused) => drop(first.get_or_insert(refused)),
         }
     }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{Context, Plugin, Request};
 use crate::{
     auth::{UserInfo, legacy},
-    authorization::Attributes,
+    authorization::{Access, Attributes},
 };
 
 const VERB: &str = "put";
@@ -37,17 +37,17 @@ impl Plugin for ClusterRecords {
 
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let is_shard = [object, old].into_iter().all(|secret| secret.is_null() || is_routing_shard(secret));
-        if is_shard && context.access.decide(request.user, &Attributes::of_path(VERB, ROUTES_URL)).await.is_allowed() {
+        if is_shard && context.access.decide(request.user, &Attributes::of_path(VERB, ROUTES_URL)).await?.is_allowed() {
             return Ok(());
         }
         let reason = if records::is_reserved(object) || records::is_reserved(old) {
             "names that start with kontiki- and types that start with kontiki.io/ are reserved for the cluster's records"
-        } else if exposes_writer_token(context, request.user, object, old).await {
+        } else if exposes_writer_token(context, request.user, object, old).await? {
             "it holds the token of a ServiceAccount that may write the cluster's records"
         } else {
             return Ok(());
         };
-        if may_write_records(context, request.user).await {
+        if may_write_records(&context.access, request.user).await? {
             return Ok(());
         }
         Err(request.forbidden(format!("{reason}; this needs the verb {VERB} on the non-resource URL {URL}")))
@@ -59,18 +59,19 @@ fn is_routing_shard(secret: &Value) -> bool {
         && meta::name(secret).starts_with(&records::secret_name(kontiki_routes::RECORD_KIND, ""))
 }
 
-async fn may_write_records(context: &Context, user: &UserInfo) -> bool {
-    context.access.decide(user, &Attributes::of_path(VERB, URL)).await.is_allowed()
+/// Whether the user is a cluster administrator.
+pub(crate) async fn may_write_records(access: &Access, user: &UserInfo) -> Result<bool, Status> {
+    Ok(access.decide(user, &Attributes::of_path(VERB, URL)).await?.is_allowed())
 }
 
 /// Whether a write would issue the token of a ServiceAccount that may write records, or return it to a user who cannot read it.
-async fn exposes_writer_token(context: &Context, user: &UserInfo, object: &Value, old: &Value) -> bool {
+async fn exposes_writer_token(context: &Context, user: &UserInfo, object: &Value, old: &Value) -> Result<bool, Status> {
     let (requested, stored) = (legacy::account_of(object), legacy::account_of(old));
-    if requested != stored && is_writer(context, requested).await {
-        return true;
+    if requested != stored && is_writer(context, requested).await? {
+        return Ok(true);
     }
-    if !is_writer(context, stored).await {
-        return false;
+    if !is_writer(context, stored).await? {
+        return Ok(false);
     }
     let read = Attributes {
         verb: "list".to_owned(),
@@ -80,12 +81,14 @@ async fn exposes_writer_token(context: &Context, user: &UserInfo, object: &Value
         name: meta::name(old).to_owned(),
         ..Attributes::default()
     };
-    !context.access.decide(user, &read).await.is_allowed()
+    Ok(!context.access.decide(user, &read).await?.is_allowed())
 }
 
-async fn is_writer(context: &Context, service_account: &str) -> bool {
-    !service_account.is_empty()
-        && may_write_records(context, &UserInfo::service_account(records::NAMESPACE, service_account, "")).await
+async fn is_writer(context: &Context, service_account: &str) -> Result<bool, Status> {
+    if service_account.is_empty() {
+        return Ok(false);
+    }
+    may_write_records(&context.access, &UserInfo::service_account(records::NAMESPACE, service_account, "")).await
 }
 
 #[cfg(test)]

@@ -39,6 +39,7 @@ mod tolerations;
 mod vertical_autoscaler;
 
 pub use chain::{Chain, Operation, Plugin, Request};
+pub(crate) use cluster_records::may_write_records;
 pub use configuration::{Configuration, ConfigurationError};
 pub use context::{Context, NamespaceCreator};
 pub use pod_security::register;

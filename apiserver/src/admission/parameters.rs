@@ -50,9 +50,9 @@ impl Plugin for ParameterGrants {
         }
         let is_policy = request.is(&VALIDATING_ADMISSION_POLICIES) || request.is(&MUTATING_ADMISSION_POLICIES);
         let refusal = if is_policy {
-            authorize_policy(context, request.user, &object["spec"], &old["spec"]).await
+            authorize_policy(context, request.user, &object["spec"], &old["spec"]).await?
         } else {
-            authorize_binding(context, request, &object["spec"], &old["spec"]).await
+            authorize_binding(context, request, &object["spec"], &old["spec"]).await?
         };
         let field = if is_policy { "spec.paramKind" } else { "spec.paramRef" };
         match refusal {
@@ -66,30 +66,35 @@ impl Plugin for ParameterGrants {
 }
 
 /// Returns an error message if the user may not read all objects of the policy's `paramKind`.
-async fn authorize_policy(context: &Context, user: &UserInfo, spec: &Value, old: &Value) -> Option<String> {
+async fn authorize_policy(context: &Context, user: &UserInfo, spec: &Value, old: &Value) -> Result<Option<String>, Status> {
     let kind = &spec["paramKind"];
     if kind.is_null() || *kind == old["paramKind"] {
-        return None;
+        return Ok(None);
     }
     let (parameters, _) = parameters(context, kind);
     let wanted = Attributes { verb: "get".into(), name: "*".into(), namespace: "*".into(), ..parameters };
-    let is_allowed = context.access.decide(user, &wanted).await.is_allowed();
-    (!is_allowed).then(|| {
+    let is_allowed = context.access.decide(user, &wanted).await?.is_allowed();
+    Ok((!is_allowed).then(|| {
         format!(
             "user {} must have \"get\" permission on all objects of the referenced paramKind (kind={}, apiVersion={})",
             shown(user),
             text(kind, "/kind"),
             text(kind, "/apiVersion")
         )
-    })
+    }))
 }
 
 /// Returns an error message if the user may not read the binding's `paramRef`. An unknown parameter kind requires read access to
 /// all resources.
-async fn authorize_binding(context: &Context, request: &Request<'_>, spec: &Value, old: &Value) -> Option<String> {
+async fn authorize_binding(
+    context: &Context,
+    request: &Request<'_>,
+    spec: &Value,
+    old: &Value,
+) -> Result<Option<String>, Status> {
     let (reference, name) = (&spec["paramRef"], text(spec, "/policyName"));
     if reference.is_null() || (reference == &old["paramRef"] && name == text(old, "/policyName")) {
-        return None;
+        return Ok(None);
     }
     let is_validating = request.is(&VALIDATING_ADMISSION_POLICY_BINDINGS);
     let policies = if is_validating { &VALIDATING_ADMISSION_POLICIES } else { &MUTATING_ADMISSION_POLICIES };
@@ -99,8 +104,8 @@ async fn authorize_binding(context: &Context, request: &Request<'_>, spec: &Valu
     let verb = if text(reference, "/name").is_empty() { "list" } else { "get" };
     let (object, namespace) = (text(reference, "/name").to_owned(), text(reference, "/namespace").to_owned());
     let wanted = Attributes { verb: verb.into(), name: object, namespace, ..parameters };
-    if context.access.decide(request.user, &wanted).await.is_allowed() {
-        return None;
+    if context.access.decide(request.user, &wanted).await?.is_allowed() {
+        return Ok(None);
     }
     let user = shown(request.user);
     let unknown = match problem {
@@ -108,14 +113,14 @@ async fn authorize_binding(context: &Context, request: &Request<'_>, spec: &Valu
         problem => problem
             .map(|problem| format!("unable to {problem} paramKind &{{{} {}}}", text(kind, "/apiVersion"), text(kind, "/kind"))),
     };
-    Some(match unknown {
+    Ok(Some(match unknown {
         Some(unknown) => format!(
             "{unknown} to determine minimum required permissions and user {user} does not have \"{verb}\" permission for all groups, versions and resources"
         ),
         None if is_validating => format!("user {user} does not have \"{verb}\" permission on the object referenced by paramRef"),
         // Matches Kubernetes' message for mutating bindings, in which the user and verb are swapped.
         None => format!("user {verb} does not have \"{user}\" permission on the object referenced by paramRef"),
-    })
+    }))
 }
 
 fn everything() -> Attributes {

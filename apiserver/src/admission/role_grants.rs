@@ -37,9 +37,9 @@ impl Plugin for RoleGrants {
             return Ok(());
         }
         // The referenced role, or the user's own permissions, may have just been created.
-        context.access.wait_for_rules().await;
+        context.access.wait_for_rules().await?;
         let verdict = check();
-        if verdict.is_err() && context.access.decide(request.user, &excuse).await.is_allowed() { Ok(()) } else { verdict }
+        if verdict.is_err() && context.access.decide(request.user, &excuse).await?.is_allowed() { Ok(()) } else { verdict }
     }
 }
 

@@ -59,7 +59,13 @@ impl ApiServer {
     }
 
     /// Records a request that failed authentication.
-    pub(crate) fn record_unauthenticated(&self, info: &RequestInfo, headers: &HeaderMap, peer: Option<std::net::IpAddr>) {
+    pub(crate) fn record_unauthenticated(
+        &self,
+        info: &RequestInfo,
+        headers: &HeaderMap,
+        peer: Option<std::net::IpAddr>,
+        status: &Status,
+    ) {
         let Some(log) = &self.options.audit else { return };
         let (nobody, info) = (UserInfo::default(), named(info));
         let decision = log.policy().decide(&nobody, &info);
@@ -68,7 +74,7 @@ impl ApiServer {
         }
         let entry = Entry::open(Record::new(decision, &nobody, &info, headers, peer, Timestamp::now()), log.clone());
         entry.record_status(&Status { message: attempted(headers).to_owned(), ..Status::default() });
-        entry.record_response(StatusCode::UNAUTHORIZED, None);
+        entry.record_response(StatusCode::from_u16(status.code).unwrap_or(StatusCode::UNAUTHORIZED), None);
     }
 }
 

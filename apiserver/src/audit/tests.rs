@@ -164,7 +164,7 @@ async fn failed_authentication_is_logged() {
     let log = recorded().await;
     let info = crate::request::RequestInfo::parse(&Method::GET, &"/api/v1/pods".parse().unwrap());
     let headers = [(http::header::AUTHORIZATION, "Bearer x".parse().unwrap())].into_iter().collect();
-    log.handle.server().record_unauthenticated(&info, &headers, None);
+    log.handle.server().record_unauthenticated(&info, &headers, None, &kontiki_api::status::Status::unauthorized());
     let event = &log.events(1).await[0];
     let expected = json!({"metadata": {}, "message": "Authentication failed, attempted: bearer", "code": 401});
     assert_eq!((&event["responseStatus"], &event["user"]), (&expected, &json!({})));

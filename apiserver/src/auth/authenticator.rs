@@ -1,6 +1,11 @@
 //! Authenticates a request: determines its user from the credentials that it presents.
 
-use std::{borrow::Cow, sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    hash::{DefaultHasher, Hasher},
+    sync::Arc,
+    time::Duration,
+};
 
 use http::{HeaderMap, header};
 use jiff::Timestamp;
@@ -42,13 +47,30 @@ pub enum TokenError {
 }
 
 impl TokenError {
-    fn invalid(reason: &'static str) -> Self {
-        Self::Invalid(Cow::Borrowed(reason))
+    pub(super) fn invalid(reason: impl Into<Cow<'static, str>>) -> Self {
+        Self::Invalid(reason.into())
+    }
+
+    /// A 503, because a 401 would make the client discard a token that may be valid.
+    pub(super) fn unavailable(cause: &str) -> Self {
+        Self::Unknown(Box::new(Status::service_unavailable(format!("cannot verify the token yet: {cause}")).with_retry_after(1)))
     }
 
     fn unknown(status: Status) -> Self {
-        Self::Unknown(Box::new(status))
+        Self::unavailable(&status.message)
     }
+}
+
+/// The kind of credential that authenticated a request, which determines how it can become invalid.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub enum Credential {
+    /// Valid as long as its connection: a client certificate, a front proxy's headers, a static token, or none.
+    #[default]
+    Connection,
+    BootstrapToken,
+    OpenId,
+    ServiceAccount(Arc<Claims>),
+    Webhook,
 }
 
 /// The result of successful authentication.
@@ -59,11 +81,18 @@ pub struct Authenticated {
     pub warning: Option<&'static str>,
     /// Audit annotations.
     pub notes: EarlyAnnotations,
+    pub credential: Credential,
+}
+
+impl Authenticated {
+    fn by(credential: Credential, user: UserInfo) -> Self {
+        Self { credential, ..user.into() }
+    }
 }
 
 impl<T: Into<Arc<UserInfo>>> From<T> for Authenticated {
     fn from(user: T) -> Self {
-        Self { user: user.into(), warning: None, notes: EarlyAnnotations::default() }
+        Self { user: user.into(), warning: None, notes: EarlyAnnotations::default(), credential: Credential::Connection }
     }
 }
 
@@ -218,58 +247,96 @@ impl Authenticator {
             }
             return Ok(Arc::clone(user).into());
         }
-        let token = bearer_token(headers);
-        let from_browser = if token.is_none() { web_socket::token(headers)? } else { None };
-        let Some(token) = token.or(from_browser.as_deref()) else {
+        let Some(token) = presented_token(headers)? else {
             // An expired or untrusted certificate is rejected, not treated as anonymous.
             let refused = has_ended || peer.is_untrusted || !self.anonymous.admits(path);
             return if refused { Err(Status::unauthorized()) } else { Ok(UserInfo::anonymous().into()) };
         };
-        if let Some(user) = self.user_of(token, now).await {
-            return user.map(Authenticated::from).map_err(|reason| {
-                tracing::debug!(reason, "rejected a user token");
+        self.authenticate_token(&token, now).await.map_err(|error| match error {
+            TokenError::Invalid(reason) => {
+                tracing::debug!(%reason, "rejected a bearer token");
                 Status::unauthorized()
-            });
+            }
+            TokenError::Unknown(status) => *status,
+        })
+    }
+
+    /// Authenticates a bearer token of any kind for the API server's own audiences.
+    pub async fn authenticate_token(&self, token: &str, now: Timestamp) -> Result<Authenticated, TokenError> {
+        if let Some(result) = self.user_of(token, now).await {
+            return result;
         }
         match self.token(token, &self.audiences, now).await {
-            Ok(token) => Ok(Authenticated { user: token.claims.user().into(), warning: token.warning, notes: token.notes }),
-            Err(TokenError::Invalid(reason)) => {
-                if let Some(known) = self.webhook_user(token, &self.audiences).await {
-                    return Ok(known.user.into());
-                }
-                tracing::debug!(%reason, "rejected a bearer token");
-                Err(Status::unauthorized())
+            Ok(Token { claims, warning, notes }) => {
+                Ok(Authenticated { user: claims.user().into(), warning, notes, credential: Credential::ServiceAccount(claims) })
             }
-            Err(TokenError::Unknown(status)) => Err(*status),
+            Err(invalid @ TokenError::Invalid(_)) => match self.webhook_user(token, &self.audiences).await {
+                Ok(known) => known.map(|known| Authenticated::by(Credential::Webhook, known.user)).ok_or(invalid),
+                Err(status) => Err(TokenError::Unknown(Box::new(status))),
+            },
+            Err(unknown) => Err(unknown),
         }
     }
 
-    /// Authenticates a bootstrap, static or OIDC token; `None` for any other token.
-    pub async fn user_of(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, String>> {
-        if let Some(user) = self.bootstrap_tokens.then(|| bootstrap_token::user(self.objects(), token, now)).flatten() {
-            return Some(Ok(user));
-        }
+    /// Authenticates a static, bootstrap or OIDC token; `None` for any other token.
+    pub async fn user_of(&self, token: &str, now: Timestamp) -> Option<Result<Authenticated, TokenError>> {
         if let Some(user) = self.token_file.user(token) {
-            return Some(Ok(user.clone()));
+            return Some(Ok(user.clone().into()));
+        }
+        if self.bootstrap_tokens
+            && let Some(result) = bootstrap_token::user(self.objects(), token, now).await.transpose()
+        {
+            return Some(result.map(|user| Authenticated::by(Credential::BootstrapToken, user)).map_err(TokenError::unknown));
         }
         for issuer in self.openid.as_ref()?.now().iter() {
-            if let Some(user) = issuer.user(token, now).await {
-                return Some(user);
+            if let Some(result) = issuer.user(token, now).await {
+                return Some(result.map(|user| Authenticated::by(Credential::OpenId, user)));
             }
         }
         None
     }
 
-    /// Authenticates a token with the webhook, if one is configured.
-    pub async fn webhook_user(&self, token: &str, audiences: &[String]) -> Option<WebhookUser> {
-        let answer = self.webhook.as_ref()?.user(token, audiences, &self.audiences).await;
-        answer.inspect_err(|reason| tracing::debug!(reason, "webhook token authentication failed")).ok()
+    /// Authenticates a token that is no valid ServiceAccount token with the webhook, if one is configured.
+    ///
+    /// # Errors
+    /// 503 if the webhook fails, unless this cluster signed the token and so has already rejected it.
+    pub async fn webhook_user(&self, token: &str, audiences: &[String]) -> Result<Option<WebhookUser>, Status> {
+        let Some(webhook) = &self.webhook else { return Ok(None) };
+        match webhook.user(token, audiences, &self.audiences).await {
+            Ok(user) => Ok(Some(user)),
+            Err(TokenError::Unknown(status)) if self.keys.verify(token).is_none() && self.keys.verify_legacy(token).is_none() => {
+                Err(*status)
+            }
+            Err(error) => {
+                tracing::debug!(?error, "webhook token authentication failed");
+                Ok(None)
+            }
+        }
+    }
+
+    /// How long the webhook's verdicts are cached; zero without a webhook.
+    pub(super) fn webhook_cache_ttl(&self) -> Duration {
+        self.webhook.as_ref().map_or(Duration::ZERO, TokenWebhook::cache_ttl)
+    }
+
+    /// A hash that changes with the ServiceAccount keys, the OIDC configuration and the issuers' keys.
+    pub(super) fn trust_hash(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        self.keys.hash_ids(&mut hasher);
+        if let Some(issuers) = &self.openid {
+            issuers.now().iter().for_each(|issuer| issuer.hash_keys(&mut hasher));
+        }
+        hasher.finish()
     }
 
     /// Validates a ServiceAccount token for `audiences`, including its bound objects.
     pub async fn token(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Token, TokenError> {
         let claims = match self.keys.verify(token) {
-            None if Box::pin(self.keys.refresh_for_token(token, &self.issuer)).await => self.keys.verify(token),
+            None => match Box::pin(self.keys.refresh_for_token(token, &self.issuer)).await {
+                Some(true) => self.keys.verify(token),
+                Some(false) => None,
+                None => return Err(TokenError::unavailable("the external signer's keys cannot be fetched")),
+            },
             claims => claims,
         };
         let Some(claims) = claims else { return self.legacy_token(token, audiences, now).await };
@@ -345,6 +412,14 @@ impl Authenticator {
         let fresh = async |key, name: &str| self.objects.fresh(key, namespace, name).await.map_err(TokenError::unknown);
         let (secret, account) = (fresh(&SECRETS, &claims.secret).await?, fresh(&SERVICE_ACCOUNTS, &claims.account).await?);
         both(secret, account).ok_or(TokenError::invalid(INVALIDATED))
+    }
+}
+
+/// The token in the `Authorization` header, or else in a WebSocket subprotocol.
+pub(super) fn presented_token(headers: &HeaderMap) -> Result<Option<Cow<'_, str>>, Status> {
+    match bearer_token(headers) {
+        Some(token) => Ok(Some(Cow::Borrowed(token))),
+        None => Ok(web_socket::token(headers)?.map(Cow::Owned)),
     }
 }
 

@@ -4,7 +4,7 @@
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use jiff::Timestamp;
-use kontiki_api::resources::SECRETS;
+use kontiki_api::{resources::SECRETS, status::Status};
 use kontiki_cel::Instant;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -18,15 +18,20 @@ const TYPE: &str = "bootstrap.kubernetes.io/token";
 /// Group of all bootstrap token users, and the required prefix of `auth-extra-groups`.
 const GROUP: &str = "system:bootstrappers";
 
-/// The user of a valid bootstrap token whose Secret is in the cache.
-pub(super) fn user(objects: &dyn Objects, token: &str, now: Timestamp) -> Option<UserInfo> {
-    let (id, secret) = token.split_once('.')?;
+/// The user of a valid bootstrap token. A rejection is confirmed with the store, because the cache may be stale or empty.
+pub(super) async fn user(objects: &dyn Objects, token: &str, now: Timestamp) -> Result<Option<UserInfo>, Status> {
+    let Some((id, secret)) = token.split_once('.') else { return Ok(None) };
     let is_part =
         |part: &str, length| part.len() == length && part.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
     if !is_part(id, 6) || !is_part(secret, 16) {
-        return None;
+        return Ok(None);
     }
-    user_of(&objects.cached(&SECRETS, NAMESPACE, &format!("bootstrap-token-{id}"))?, id, secret, now)
+    let name = format!("bootstrap-token-{id}");
+    let user = |stored: Value| user_of(&stored, id, secret, now);
+    if let Some(user) = objects.cached(&SECRETS, NAMESPACE, &name).and_then(user) {
+        return Ok(Some(user));
+    }
+    Ok(objects.fresh(&SECRETS, NAMESPACE, &name).await?.and_then(user))
 }
 
 fn user_of(stored: &Value, id: &str, secret: &str, now: Timestamp) -> Option<UserInfo> {

@@ -2,6 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{
+    object::meta,
     resources::{self, ResourceKey},
     status::Status,
 };
@@ -15,9 +16,9 @@ use super::{
 /// How long a token stays valid after its bound object's `deletionTimestamp`; a terminating pod may still call the API.
 const GRACE: SignedDuration = SignedDuration::from_secs(60);
 
-/// The objects that must exist for a token to be valid, as (resource, namespace, reference). The node of a pod-bound token is not
-/// checked.
-fn needed(bound: &Bound) -> Vec<(ResourceKey, &str, &Reference)> {
+/// The objects that must exist for a token to be valid, as (resource, namespace, reference). The node of a pod-bound token need
+/// not exist.
+pub(super) fn needed(bound: &Bound) -> Vec<(ResourceKey, &str, &Reference)> {
     let namespace = bound.namespace.as_str();
     let mut needed = vec![(resources::SERVICE_ACCOUNTS, namespace, &bound.serviceaccount)];
     needed.extend(bound.secret.iter().map(|secret| (resources::SECRETS, namespace, secret)));
@@ -33,24 +34,38 @@ fn needed(bound: &Bound) -> Vec<(ResourceKey, &str, &Reference)> {
 #[must_use]
 pub fn is_live(reference: &Reference, object: Option<&Value>, now: Timestamp) -> bool {
     let Some(metadata) = object.map(|object| &object["metadata"]) else { return false };
-    let deleted = metadata["deletionTimestamp"].as_str().and_then(|text| text.parse::<Timestamp>().ok());
-    // Treat a timestamp that overflows as not deleted.
-    let is_there = |deleted: Timestamp| deleted.checked_add(GRACE).map_or(true, |end| end >= now);
-    metadata["uid"].as_str() == Some(reference.uid.as_str()) && deleted.is_none_or(is_there)
+    metadata["uid"].as_str() == Some(reference.uid.as_str()) && end_of_grace(metadata).is_none_or(|end| end >= now)
+}
+
+/// `None` if the object is not being deleted, or if the time overflows.
+fn end_of_grace(metadata: &Value) -> Option<Timestamp> {
+    metadata["deletionTimestamp"].as_str()?.parse::<Timestamp>().ok()?.checked_add(GRACE).ok()
+}
+
+/// The time after which a token is invalid because the cache shows one of its objects as terminating.
+pub(super) fn deletion_deadline(bound: &Bound, objects: &dyn Objects) -> Option<Timestamp> {
+    let cached =
+        needed(bound).into_iter().filter_map(|(key, namespace, reference)| objects.cached(&key, namespace, &reference.name));
+    cached.filter_map(|object| end_of_grace(&object["metadata"])).min()
 }
 
 /// Checks each bound object in the cache, falling back to the store because another server may have just created it.
 pub async fn check(bound: &Bound, objects: &dyn Objects, now: Timestamp) -> Result<bool, Status> {
     for (key, namespace, reference) in needed(bound) {
-        if is_live(reference, objects.cached(&key, namespace, &reference.name).as_ref(), now) {
+        let is_valid = |object: Option<Value>| {
+            // A Node has no grace period: its machine is out as soon as its deletion starts.
+            let is_expelled = key == resources::NODES && object.as_ref().is_some_and(meta::is_deleting);
+            !is_expelled && is_live(reference, object.as_ref(), now)
+        };
+        if is_valid(objects.cached(&key, namespace, &reference.name)) {
             continue;
         }
-        let fresh = objects.fresh(&key, namespace, &reference.name).await?;
-        if !is_live(reference, fresh.as_ref(), now) {
+        if !is_valid(objects.fresh(&key, namespace, &reference.name).await?) {
             return Ok(false);
         }
     }
-    Ok(true)
+    // The pods of an expelled node are garbage-collected only after its Node is gone, which a finalizer can delay forever.
+    Ok(!bound.node.as_ref().is_some_and(|node| objects.is_expelled_and_terminating(&node.name)))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
+    hash::{Hash, Hasher},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -166,15 +167,20 @@ impl Keys {
     }
 
     /// Checks the external signer for a token's unknown key ID. Returns true if it has the key, so that verification can be
-    /// retried.
-    pub async fn refresh_for_token(&self, token: &str, issuer: &str) -> bool {
-        let Signing::Elsewhere(signer) = &self.signing else { return false };
+    /// retried, and `None` if the signer is unavailable.
+    pub async fn refresh_for_token(&self, token: &str, issuer: &str) -> Option<bool> {
+        let Signing::Elsewhere(signer) = &self.signing else { return Some(false) };
         let named = Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX && is_of(token, issuer));
         let named = named.and_then(|token| jsonwebtoken::decode_header(token).ok()?.kid);
         match named {
-            Some(id) if !signer.known().keys.iter().any(|key| key.id == id) => signer.has(&id).await,
-            _ => false,
+            Some(id) if !signer.known().keys.iter().any(|key| key.id == id) => signer.look_up(&id).await,
+            _ => Some(false),
         }
+    }
+
+    /// Hashes the IDs of the verification keys.
+    pub fn hash_ids(&self, hasher: &mut impl Hasher) {
+        self.public().0.iter().for_each(|key| key.id.hash(hasher));
     }
 
     /// Returns a token's claims if its signature is valid. Does not check the validity period, audience or bound objects.

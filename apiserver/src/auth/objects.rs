@@ -20,6 +20,11 @@ pub trait Objects: Send + Sync {
     /// Reads the object's latest stored state.
     async fn fresh(&self, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status>;
 
+    /// Whether the cache shows an expelled node whose Node waits for its finalizers.
+    fn is_expelled_and_terminating(&self, _node: &str) -> bool {
+        false
+    }
+
     /// Sets a label, unless the stored object has a different UID.
     async fn label(&self, key: &ResourceKey, object: &Value, label: (&str, &str)) -> Result<(), Status>;
 }
@@ -49,6 +54,11 @@ impl Objects for StoredObjects {
             Err(status) if status.code == 404 => Ok(None),
             Err(status) => Err(status),
         }
+    }
+
+    fn is_expelled_and_terminating(&self, node: &str) -> bool {
+        let cached = registry::of(&NODES).and_then(|nodes| self.storage.caches.of(nodes)?.get(&keys::object(nodes, "", node)));
+        cached.is_some_and(|object| object.header.is_deleting) && self.storage.is_expelled(node)
     }
 
     async fn label(&self, key: &ResourceKey, object: &Value, (label, value): (&str, &str)) -> Result<(), Status> {

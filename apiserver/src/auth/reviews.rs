@@ -47,9 +47,10 @@ async fn token_status(authenticator: &Authenticator, spec: &Value, now: Timestam
     let own = audiences.iter().filter(|audience| authenticator.audiences().contains(audience)).collect::<Vec<_>>();
     if let Some(user) = authenticator.user_of(token, now).await {
         return Ok(match user {
-            Ok(user) if !own.is_empty() => json!({"authenticated": true, "user": user, "audiences": own}),
+            Ok(found) if !own.is_empty() => json!({"authenticated": true, "user": *found.user, "audiences": own}),
             Ok(_) => json!({"user": {}, "error": "token audiences do not match"}),
-            Err(reason) => json!({"user": {}, "error": reason}),
+            Err(TokenError::Invalid(reason)) => json!({"user": {}, "error": reason}),
+            Err(TokenError::Unknown(status)) => return Err(*status),
         });
     }
     Ok(match authenticator.token(token, audiences, now).await {
@@ -58,7 +59,7 @@ async fn token_status(authenticator: &Authenticator, spec: &Value, now: Timestam
             let meant: Vec<&String> = audiences.iter().filter(|audience| claims.aud.contains(audience)).collect();
             json!({"authenticated": true, "user": claims.user(), "audiences": meant})
         }
-        Err(TokenError::Invalid(reason)) => match authenticator.webhook_user(token, audiences).await {
+        Err(TokenError::Invalid(reason)) => match authenticator.webhook_user(token, audiences).await? {
             Some(known) => json!({"authenticated": true, "user": known.user, "audiences": known.audiences}),
             None => json!({"user": {}, "error": reason}),
         },

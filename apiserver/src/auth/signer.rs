@@ -130,7 +130,15 @@ impl Signer {
 
     /// Whether the signer has a key with this ID, refetching the keys on a cache miss.
     pub async fn has(&self, id: &str) -> bool {
-        self.find(id, |_| ()).is_some() || self.fetch(DEADLINE).await.is_ok() && self.find(id, |_| ()).is_some()
+        self.look_up(id).await == Some(true)
+    }
+
+    /// Like [`Self::has`], but returns `None` if the key is not cached and the signer is unavailable.
+    pub async fn look_up(&self, id: &str) -> Option<bool> {
+        if self.find(id, |_| ()).is_none() {
+            self.fetch(DEADLINE).await.ok()?;
+        }
+        Some(self.find(id, |_| ()).is_some())
     }
 
     /// Returns a signed token with these claims.

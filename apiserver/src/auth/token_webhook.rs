@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::{
-    UserInfo,
+    TokenError, UserInfo,
     user::{GROUP_AUTHENTICATED, GROUP_UNAUTHENTICATED, USER_ANONYMOUS},
 };
 use crate::outbound::{kubeconfig::Server, ttl_cache::TtlCache};
@@ -48,13 +48,19 @@ impl TokenWebhook {
         Self { settings, cache: TtlCache::default() }
     }
 
+    /// How long a changed verdict can go unnoticed.
+    #[must_use]
+    pub fn cache_ttl(&self) -> Duration {
+        self.settings.cache_ttl
+    }
+
     /// Authenticates a token for at least one of `audiences`. `own` are the API server's audiences.
-    pub async fn user(&self, token: &str, audiences: &[String], own: &[String]) -> Answer {
+    pub async fn user(&self, token: &str, audiences: &[String], own: &[String]) -> Result<WebhookUser, TokenError> {
         let mut key = Sha256::new_with_prefix(token);
         audiences.iter().for_each(|audience| key.update(format!("\n{audience}")));
         let key: [u8; 32] = key.finalize().into();
         if let Some(answer) = self.cache.get(&key, Instant::now()) {
-            return answer;
+            return answer.map_err(TokenError::invalid);
         }
         let review = json!({
             "apiVersion": format!("authentication.k8s.io/{}", self.settings.version),
@@ -63,9 +69,18 @@ impl TokenWebhook {
             "spec": { "token": token, "audiences": audiences },
         });
         // Failed requests are not cached.
-        let answer = read(&self.settings.server.ask(&review, DEADLINE).await?, audiences, own);
+        let response = self.settings.server.post_with_retries(&review, DEADLINE).await.map_err(|failure| {
+            tracing::debug!(error = failure.error, "the token webhook failed");
+            // Some webhooks reject a token with one of these codes instead of a TokenReview.
+            if failure.code.is_some_and(|code| matches!(code.as_u16(), 400 | 401 | 403)) {
+                TokenError::invalid(failure.error)
+            } else {
+                TokenError::unavailable("the token webhook failed")
+            }
+        })?;
+        let answer = read(&response, audiences, own);
         self.cache.insert(key, answer.clone(), self.settings.cache_ttl, Instant::now());
-        answer
+        answer.map_err(TokenError::invalid)
     }
 }
 
@@ -116,6 +131,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn failed_webhook_does_not_invalidate_a_token() {
+        for (code, is_invalid) in [(403, true), (502, false)] {
+            let webhook =
+                Extension::start(&["localhost"], None, move |_: Request<Bytes>| async move { answer_json(code, &json!({})) })
+                    .await;
+            let settings = Settings { server: webhook.in_kubeconfig("/review"), version: "v1".into(), cache_ttl: Duration::ZERO };
+            let error = TokenWebhook::new(settings).user("token", &[], &[]).await.unwrap_err();
+            assert_eq!(matches!(error, TokenError::Invalid(_)), is_invalid, "{error:?}");
+        }
+    }
+
+    #[tokio::test]
     async fn responses_are_cached_per_token_and_audiences() {
         static ASKED: AtomicUsize = AtomicUsize::new(0);
         let webhook = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
@@ -136,7 +163,7 @@ mod tests {
         let elsewhere = asks.user("good", &["vault".to_owned()], &own).await;
         assert_eq!(
             elsewhere,
-            Err("token audiences do not match".to_owned()),
+            Err(TokenError::invalid("token audiences do not match")),
             "a cached response does not apply to other audiences"
         );
     }

@@ -52,7 +52,7 @@ impl Anonymous {
 }
 
 /// A user, serialized as in `authentication.k8s.io/v1`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UserInfo {
     /// Name, unique among active users.

@@ -34,40 +34,62 @@ impl Access {
     /// Authorizes a request. A denial is rechecked after the caches catch up, because another server may have just written the
     /// relevant role or pod.
     pub async fn authorize(&self, user: &UserInfo, attributes: &Attributes) -> Result<(), Status> {
-        self.decide(user, attributes).await.or_refusal(user, attributes)
+        self.decide(user, attributes).await?.or_refusal(user, attributes)
     }
 
     /// Evaluates the authorizer chain and returns its decision. Built-in authorizers recheck a denial after catching up.
-    pub(crate) async fn decide(&self, user: &UserInfo, attributes: &Attributes) -> Decision {
+    ///
+    /// # Errors
+    /// 503 if no authorizer allows the request and the built-in ones cannot catch up, so that a grant may be missing.
+    pub(crate) async fn decide(&self, user: &UserInfo, attributes: &Attributes) -> Result<Decision, Status> {
         if user.is_in(user::GROUP_MASTERS) {
-            return Decision::Allowed(String::new());
+            return Ok(Decision::Allowed(String::new()));
         }
-        let (steps, mut undecided) = (self.chain.now(), Undecided::default());
+        let steps = self.chain.now();
+        let mut undecided = Undecided::default();
+        let mut is_stale = false;
+        let mut decision = None;
         for step in steps.iter() {
             let verdict = match step {
                 Step::BuiltIn(rules) => self.decide_here(*rules, user, attributes).await,
-                Step::Webhook(webhook) => Box::pin(webhook.decide(user, attributes)).await,
+                Step::Webhook(webhook) => Some(Box::pin(webhook.decide(user, attributes)).await),
             };
-            if let Some(decision) = undecided.record(verdict) {
-                return decision;
+            is_stale |= verdict.is_none();
+            decision = verdict.and_then(|verdict| undecided.record(verdict));
+            if decision.is_some() {
+                break;
             }
         }
-        undecided.finish()
+        let decision = decision.unwrap_or_else(|| undecided.finish());
+        if is_stale && !decision.is_allowed() { Err(stale_rules()) } else { Ok(decision) }
     }
 
-    async fn decide_here(&self, rules: Rules, user: &UserInfo, attributes: &Attributes) -> Decision {
+    /// Returns `None` for a denial that cannot be confirmed.
+    async fn decide_here(&self, rules: Rules, user: &UserInfo, attributes: &Attributes) -> Option<Decision> {
         let decision = self.authorizer.authorize_by(rules, user, attributes);
         if decision.is_allowed() {
-            return decision;
+            return Some(decision);
         }
-        self.wait_for_rules().await;
-        self.authorizer.authorize_by(rules, user, attributes)
+        let is_current = self.wait_for_rules().await.is_ok();
+        Some(self.authorizer.authorize_by(rules, user, attributes)).filter(|decision| is_current || decision.is_allowed())
     }
 
-    /// Waits, with a timeout, until the built-in authorizers reflect all earlier writes.
-    pub(crate) async fn wait_for_rules(&self) {
-        if let Ok(revision) = self.storage.catch_up().await {
-            self.authorizer.settled(revision).await;
+    /// Waits until the built-in authorizers reflect all earlier writes.
+    ///
+    /// # Errors
+    /// 503 without a quorum, or if the authorizers do not catch up in time.
+    pub(crate) async fn wait_for_rules(&self) -> Result<(), Status> {
+        match self.storage.catch_up().await {
+            Ok(revision) if self.authorizer.settled(revision).await => Ok(()),
+            _ => Err(stale_rules()),
         }
     }
 }
+
+fn stale_rules() -> Status {
+    let message = "cannot authorize the request yet: this server has no store leader, or is still catching up";
+    Status::service_unavailable(message).with_retry_after(1)
+}
+
+#[cfg(test)]
+mod tests;

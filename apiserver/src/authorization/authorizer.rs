@@ -91,11 +91,10 @@ impl Authorizer {
         self.roles.read()
     }
 
-    /// Waits briefly for the authorizer's state to reach `revision`.
-    pub async fn settled(&self, revision: i64) {
+    /// Waits briefly for the authorizer's state to reach `revision`, and returns whether it has.
+    pub async fn settled(&self, revision: i64) -> bool {
         let mut seen = self.revision.subscribe();
-        // On timeout, the caller decides from the older state.
-        let _ = tokio::time::timeout(CATCH_UP, seen.wait_for(|seen| *seen >= revision)).await;
+        tokio::time::timeout(CATCH_UP, seen.wait_for(|seen| *seen >= revision)).await.is_ok()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use kontiki_api::status::Status;
 
-use super::{Attributes, Decision, Failure};
+use super::Attributes;
 use crate::{
     auth::{
         UserInfo, controllers,
@@ -18,7 +18,7 @@ impl ApiServer {
         if self.access.chain.have_webhook() {
             attributes = attributes.with_labels(&call.info);
         }
-        let decision = self.access.decide(&call.user, &attributes).await;
+        let decision = self.access.decide(&call.user, &attributes).await?;
         if let Some(entry) = &call.entry {
             entry.decided(&decision);
         }
@@ -64,25 +64,21 @@ impl ApiServer {
         }
         let mut refused = None;
         for way in ways {
-            match self.obstacle(user, &way).await {
-                None => return Ok(way),
-                Some(status) => drop(refused.get_or_insert(status)),
+            match self.check_mode(user, &way).await {
+                Ok(()) => return Ok(way),
+                // A mode that could not be checked may be allowed, so its error takes precedence over a denial.
+                Err(status) if status.code != 403 => refused = Some(status),
+                Err(status) => drop(refused.get_or_insert(status)),
             }
         }
         Err(refused.unwrap_or_else(|| Status::internal_error("no impersonation mode applies to the request")))
     }
 
-    /// Returns a 403 status if the user may not use a mode. An authorizer failure counts as a denial.
-    async fn obstacle(&self, user: &UserInfo, way: &Mode) -> Option<Status> {
-        for need in &way.needs {
-            let why = match self.access.decide(user, need).await {
-                Decision::Allowed(_) => continue,
-                Decision::Denied(reason) | Decision::Refused(reason) => reason,
-                Decision::Unknown(Failure { error, reason, .. }) if reason.is_empty() => error,
-                Decision::Unknown(Failure { error, reason, .. }) => format!("{error}: {reason}"),
-            };
-            return Some(need.forbidden(user, &why));
+    /// Fails with 403 if the user may not use a mode.
+    async fn check_mode(&self, user: &UserInfo, mode: &Mode) -> Result<(), Status> {
+        for need in &mode.needs {
+            self.access.authorize(user, need).await?;
         }
-        way.flaw.as_ref().map(|(attributes, why)| attributes.forbidden(user, why))
+        mode.flaw.as_ref().map_or(Ok(()), |(attributes, why)| Err(attributes.forbidden(user, why)))
     }
 }

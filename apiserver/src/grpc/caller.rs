@@ -70,9 +70,15 @@ impl Caller {
     /// Reauthenticates the caller for the method at `path`. A failure is audited like any other authentication failure.
     pub async fn authenticate(&mut self, peer: &Peer, path: &'static str, headers: &HeaderMap) -> Result<(), Status> {
         let server = self.handle.server();
-        let authenticated = server.authenticator.authenticate(peer, path, headers, Timestamp::now()).await.inspect_err(|_| {
-            server.record_unauthenticated(&RequestInfo::parse(&Method::POST, &Uri::from_static(path)), headers, self.peer);
-        })?;
+        let authenticated =
+            server.authenticator.authenticate(peer, path, headers, Timestamp::now()).await.inspect_err(|status| {
+                server.record_unauthenticated(
+                    &RequestInfo::parse(&Method::POST, &Uri::from_static(path)),
+                    headers,
+                    self.peer,
+                    status,
+                );
+            })?;
         (self.user, self.notes) = (authenticated.user, authenticated.notes);
         Ok(())
     }

@@ -41,9 +41,16 @@ use self::{
     reply::Reply,
     requests::{Buffers, Requests},
 };
-pub(crate) use self::{apply_many::keep_credentials, status::response as error_response, watch::EventWriter};
+pub(crate) use self::{
+    apply_many::keep_credentials,
+    status::{response as error_response, trailers as error_trailers},
+    watch::EventWriter,
+};
 use crate::{
-    auth::UserInfo,
+    auth::{
+        UserInfo,
+        streams::{Ending, Lifetime},
+    },
     response::{Body, BodyError},
     service::Handle,
 };
@@ -66,6 +73,14 @@ pub fn is_grpc<B>(request: &Request<B>) -> bool {
     let media = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     media.is_some_and(|media| media.starts_with("application/grpc"))
         && !["/api/", "/apis/"].iter().any(|root| request.uri().path().starts_with(root))
+}
+
+/// How the method at `path` ends with its token; `None` if it is unary, or is `ApplyMany`, which authenticates each object.
+pub(crate) fn stream_ending(path: &str) -> Option<Ending> {
+    match path.strip_prefix(PACKAGE)? {
+        "Resources/Watch" | "Resources/WatchTable" => Some(Ending::GrpcWatch),
+        method => method.starts_with("Pods/").then_some(Ending::GrpcSession),
+    }
 }
 
 impl Grpc {
@@ -91,6 +106,11 @@ impl Grpc {
         let deadline = match reply::timeout(&head.headers) {
             Ok(timeout) => timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
             Err(status) => return status::response(&status),
+        };
+        // The response cannot end a session's input while the client does not read it.
+        let body = match head.extensions.remove::<Lifetime>() {
+            Some(lifetime) => lifetime.limit(body, Ending::Abort),
+            None => body,
         };
         let requests = Requests::new(body, Arc::clone(&self.buffers), Arc::clone(&user));
         let caller = Caller::new(self.handle.clone(), user, &mut head);

@@ -82,7 +82,7 @@ pub(super) fn details(status: &Status) -> pb::ErrorDetails {
 
 /// Encodes an error as gRPC trailers. If they exceed the size limit, first shortens the gRPC message, then drops the Status's
 /// causes, then shortens its message, and finally drops its details.
-pub(super) fn trailers(status: &Status) -> HeaderMap {
+pub(crate) fn trailers(status: &Status) -> HeaderMap {
     let (mut status, mut summary) = (status.clone(), None::<String>);
     loop {
         let mut details = details(&status);

@@ -61,16 +61,21 @@ impl Server {
 
     /// Like [`Self::post`], but retries temporary failures with backoff.
     pub async fn ask(&self, body: &Value, deadline: Duration) -> Result<Value, String> {
+        self.post_with_retries(body, deadline).await.map_err(|failure| failure.error)
+    }
+
+    /// Like [`Self::ask`], with the details of a failure.
+    pub async fn post_with_retries(&self, body: &Value, deadline: Duration) -> Result<Value, Failure> {
         let (until, mut pause) = (tokio::time::Instant::now() + deadline, PAUSE);
         for _ in 1..ATTEMPTS {
             match self.exchange(body, until).await {
                 Err(failure) if failure.is_temporary && tokio::time::Instant::now() + pause < until => {}
-                answered => return answered.map_err(|failure| failure.error),
+                answered => return answered,
             }
             tokio::time::sleep(pause.mul_f64(rand::random_range(1.0..1.2))).await;
             pause = pause.mul_f64(1.5);
         }
-        self.exchange(body, until).await.map_err(|failure| failure.error)
+        self.exchange(body, until).await
     }
 
     async fn exchange(&self, body: &Value, until: tokio::time::Instant) -> Result<Value, Failure> {
@@ -98,22 +103,24 @@ impl Server {
         if !code.is_success() {
             let error = format!("the server returned {code}: {}", String::from_utf8_lossy(&body).trim());
             let is_temporary = matches!(code.as_u16(), 429 | 500 | 504) || headers.contains_key(header::RETRY_AFTER);
-            return Err(Failure { error, is_temporary });
+            return Err(Failure { error, code: Some(code), is_temporary });
         }
         Ok(serde_json::from_slice(&body).unwrap_or_default())
     }
 }
 
 /// A failed request.
-struct Failure {
-    error: String,
+pub struct Failure {
+    pub error: String,
+    /// `None` if there was no response.
+    pub code: Option<http::StatusCode>,
     /// Whether a retry may succeed.
     is_temporary: bool,
 }
 
 impl From<String> for Failure {
     fn from(error: String) -> Self {
-        Self { error, is_temporary: false }
+        Self { error, code: None, is_temporary: false }
     }
 }
 

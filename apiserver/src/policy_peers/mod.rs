@@ -69,18 +69,18 @@ pub fn requesting_node(call: &Call) -> Option<&str> {
 }
 
 /// Whether the caller may read its view but not all pods. If so, records the decision in the audit entry.
-pub async fn is_limited_to_view(server: &ApiServer, call: &Call) -> bool {
+pub async fn is_limited_to_view(server: &ApiServer, call: &Call) -> Result<bool, Status> {
     let all_pods = Attributes::of_request(&call.info);
-    if server.access.decide(&call.user, &all_pods).await.is_allowed() {
-        return false;
+    if server.access.decide(&call.user, &all_pods).await?.is_allowed() {
+        return Ok(false);
     }
     let peers = Attributes { subresource: SUBRESOURCE.to_owned(), ..all_pods };
-    let decision = server.access.decide(&call.user, &peers).await;
+    let decision = server.access.decide(&call.user, &peers).await?;
     if let Some(entry) = call.entry.as_ref().filter(|_| decision.is_allowed()) {
         entry.decided(&decision);
         entry.annotate("kontiki.io/view", SUBRESOURCE);
     }
-    decision.is_allowed()
+    Ok(decision.is_allowed())
 }
 
 /// Lists or watches a node's view. A list is always current and has one page.

@@ -8,6 +8,7 @@ use hyper_util::rt::TokioIo;
 use kontiki_api::status::Status;
 
 use crate::{
+    auth::streams::Ending,
     response::{self, Body, BodyError},
     service::Call,
 };
@@ -42,6 +43,11 @@ pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outg
         Some(body) if !upgrading => body.map_err(|error| Box::new(error) as BodyError).boxed_unsync(),
         _ if call.body.is_empty() => nothing(),
         _ => Full::new(call.body.clone()).map_err(|never| match never {}).boxed_unsync(),
+    };
+    // The response cannot end an upload while the client does not read it.
+    let body = match call.lifetime.clone() {
+        Some(lifetime) => lifetime.limit(body, Ending::Abort),
+        None => body,
     };
     let mut request = Request::new(body);
     *request.method_mut() = info.method.clone();

@@ -21,6 +21,7 @@ use hyper_util::{
     server::conn::auto,
 };
 use jiff::Timestamp;
+use kontiki_api::status::Status;
 use kontiki_host::interruptible::Interruptible;
 use kontiki_store::coalescing::CoalescingIo;
 use rustls_pki_types::UnixTime;
@@ -34,8 +35,9 @@ use super::identity::ClientIdentity;
 use crate::{
     audit::{self, EarlyAnnotations},
     auth::{
-        Authenticated, Peer, UserInfo,
+        Authenticated, Credential, Peer, UserInfo,
         certificate::{self, Tls},
+        streams::{self, Ending},
     },
     component::Component,
     cors,
@@ -43,7 +45,7 @@ use crate::{
     grpc::{self, Grpc},
     request::RequestInfo,
     response::{self, Body},
-    service::{Call, Handle},
+    service::{ApiServer, Call, Handle},
     warnings,
 };
 
@@ -65,7 +67,7 @@ const STREAMS_MAX: u32 = 1000;
 const WAITING_BYTES_MAX: u32 = 25 << 20;
 /// How long a connection outlives its client's identity, so that running requests, such as the revocation itself, can finish.
 const WITHDRAWAL_GRACE: Duration = Duration::from_millis(500);
-/// Replaces the identity of a client whose certificate was revoked, or whose CA was removed, after the handshake.
+/// Replaces the identity of a client whose certificate expired or was revoked, or whose CA was removed, after the handshake.
 static UNTRUSTED: Peer = Peer { user: None, is_front_proxy: false, is_untrusted: true, ends: None };
 
 /// The handlers that serve a connection.
@@ -198,38 +200,61 @@ impl Session {
             self.leaving.cancel();
         }
         let found = server.authenticator.authenticate(client, request.uri().path(), request.headers(), now).await;
-        let Authenticated { user, warning, notes } = match found {
+        let is_grpc = grpc::is_grpc(&request);
+        let reject = |status: &Status| if is_grpc { grpc::error_response(status) } else { response::status(status) };
+        let Authenticated { user, warning, notes, credential } = match found {
             Ok(found) => found,
             Err(status) => {
                 let info = RequestInfo::parse(request.method(), request.uri());
-                server.record_unauthenticated(&info, request.headers(), self.address.map(|address| address.ip()));
-                return if grpc::is_grpc(&request) { grpc::error_response(&status) } else { response::status(&status) };
+                server.record_unauthenticated(&info, request.headers(), self.address.map(|address| address.ip()), &status);
+                return reject(&status);
             }
         };
         grpc::keep_credentials(&mut request, client);
+        let info = (!is_grpc || self.server.component.is_some()).then(|| RequestInfo::parse(request.method(), request.uri()));
+        let ending = match &info {
+            _ if credential == Credential::Connection => None,
+            Some(info) => stream_ending(server, info),
+            None => grpc::stream_ending(request.uri().path()),
+        };
+        let lifetime = ending.and_then(|_| server.stream_lifetime(request.headers(), &user, credential));
         server.authenticator.clear_headers(request.headers_mut());
-        let mut answer = self.answer_user(user, notes, request).await;
+        let mut answer = match lifetime.zip(ending) {
+            None => self.answer_user(user, notes, info, request).await,
+            Some((lifetime, ending)) => {
+                request.extensions_mut().insert(lifetime.clone());
+                match lifetime.clone().run(Box::pin(self.answer_user(user, notes, info, request))).await {
+                    Some(response) => response.map(|body| lifetime.limit(body, ending)),
+                    None => reject(&streams::invalidated()),
+                }
+            }
+        };
         if let Some(warning) = warning {
             warnings::write(answer.headers_mut(), &[warning]);
         }
         answer
     }
 
-    async fn answer_user(&self, user: Arc<UserInfo>, notes: EarlyAnnotations, mut request: Request<Incoming>) -> Response<Body> {
+    /// `info` is `None` for a gRPC call.
+    async fn answer_user(
+        &self,
+        user: Arc<UserInfo>,
+        notes: EarlyAnnotations,
+        info: Option<RequestInfo>,
+        mut request: Request<Incoming>,
+    ) -> Response<Body> {
         let Server { handle, grpc, component } = &self.server;
-        if let Some(component) = component {
-            let info = RequestInfo::parse(request.method(), request.uri());
-            return Box::pin(component.answer(handle.server(), &user, &info, request.headers())).await;
-        }
-        if grpc::is_grpc(&request) {
+        let Some(info) = info else {
             request.extensions_mut().insert(notes);
             if let Some(address) = self.address {
                 request.extensions_mut().insert(address);
             }
             return grpc.call(user, request).await;
+        };
+        if let Some(component) = component {
+            return Box::pin(component.answer(handle.server(), &user, &info, request.headers())).await;
         }
         let (head, body) = request.into_parts();
-        let info = RequestInfo::parse(&head.method, &head.uri);
         if info.verb == "list" {
             executor::move_to_own_task().await;
         }
@@ -239,5 +264,16 @@ impl Session {
     }
 }
 
+/// How a REST response ends with its token; `None` if the request has a deadline.
+fn stream_ending(server: &ApiServer, info: &RequestInfo) -> Option<Ending> {
+    if info.is_session() || server.passes_on(info) {
+        Some(Ending::Abort)
+    } else {
+        (info.verb == "watch").then_some(Ending::Watch)
+    }
+}
+
+#[cfg(test)]
+mod stream_tests;
 #[cfg(test)]
 mod tests;

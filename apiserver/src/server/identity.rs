@@ -1,4 +1,5 @@
-//! Identifies a connection's client by its certificate, and detects when a revocation or a change of the CAs alters the result.
+//! Identifies a connection's client by its certificate, and detects when its expiry, a revocation or a change of the CAs alters the
+//! result.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,6 +12,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::auth::{
     Peer,
     certificate::{ReloadingTls, Tls},
+    streams,
 };
 
 /// Publishes each reloaded TLS configuration to the open connections.
@@ -82,13 +84,15 @@ impl ClientIdentity {
         }
     }
 
-    /// Waits until [`Self::verify`] returns something other than `peer`.
+    /// Waits until [`Self::verify`] returns something other than `peer`, or until the certificate that identifies `peer` expires.
     pub(super) async fn changed(mut self, peer: Peer) {
+        // A certificate that identifies nobody opened no stream: the requests beside it use tokens.
+        let expiry = peer.ends.filter(|_| peer.user.is_some() || peer.is_front_proxy);
         while !self.chain.is_empty() {
             let has_new_cas = tokio::select! {
                 Ok(()) = self.tls.changed() => true,
                 Ok(()) = self.revocations.changed() => false,
-                else => break,
+                () = streams::sleep_until(expiry) => return,
             };
             if (has_new_cas || self.earliest_not_before() != self.earliest) && self.verify() != peer {
                 return;
@@ -119,6 +123,19 @@ mod tests {
     fn trusting(pem: &str) -> Tls {
         let resolver = Arc::new(rustls::server::ResolvesServerCertUsingSni::new());
         server_config(Some(pem.as_bytes()), None, &Serving { resolver, only_tls13: false, cipher_suites: Vec::new() }).unwrap()
+    }
+
+    #[tokio::test]
+    async fn identity_ends_when_its_certificate_expires() {
+        let ca = Authority::new();
+        let list = watch::Sender::new(Revocations::default());
+        for (trusted, ends) in [(&ca, true), (&Authority::new(), false)] {
+            let tls = watch::Sender::new(trusting(&trusted.certificate));
+            let chain = vec![CertificateDer::from_pem_slice(&ca.sign("carol", &[]).certificate).unwrap()];
+            let mut identity = ClientIdentity::new(chain, UnixTime::now(), tls.subscribe(), list.subscribe());
+            let peer = Peer { ends: Some(Timestamp::UNIX_EPOCH), ..identity.verify() };
+            assert_eq!(identity.changed(peer).now_or_never().is_some(), ends);
+        }
     }
 
     #[tokio::test]

@@ -150,7 +150,7 @@ impl ApiServer {
             return Box::pin(self.extra_route(routes.as_ref(), call)).await;
         }
         if let Some(node) = policy_peers::requesting_node(call)
-            && Box::pin(policy_peers::is_limited_to_view(self, call)).await
+            && Box::pin(policy_peers::is_limited_to_view(self, call)).await?
         {
             return Box::pin(policy_peers::respond(self, call, node)).await;
         }
@@ -338,7 +338,7 @@ impl ApiServer {
                 reviews::rules_status(&self.access.authorizer, self.access.chain.have_webhook(), &call.user, &review["spec"])?
             } else {
                 let query = reviews::parse_query(key, &call.info.namespace, &call.user, &review)?;
-                let decision = self.access.decide(&query.user, &query.wanted).await;
+                let decision = self.access.decide(&query.user, &query.wanted).await?;
                 query.answered(decision)
             };
             reviews::answered(key, review, status)

@@ -74,6 +74,23 @@ pub async fn call(handle: &Handle, user: &UserInfo, method: Method, path: &str, 
     (code, serde_json::from_slice(&body).unwrap_or(Value::Null))
 }
 
+/// Allows `user` every verb on every resource, but on no non-resource URL.
+pub async fn grant_all_resources(handle: &Handle, user: &str) {
+    let group = "rbac.authorization.k8s.io";
+    let metadata = serde_json::json!({ "name": user });
+    let role = serde_json::json!({ "metadata": metadata, "rules": [{ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }] });
+    let binding = serde_json::json!({
+        "metadata": metadata,
+        "roleRef": { "apiGroup": group, "kind": "ClusterRole", "name": user },
+        "subjects": [{ "apiGroup": group, "kind": "User", "name": user }],
+    });
+    for (plural, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
+        let (code, body) =
+            call(handle, &UserInfo::apiserver(), Method::POST, &format!("/apis/{group}/v1/{plural}"), &object).await;
+        assert_eq!(code, StatusCode::CREATED, "{body}");
+    }
+}
+
 /// Polls until the closure returns `Some`, yielding to background tasks. Panics after 10 seconds.
 pub async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let wait = async {

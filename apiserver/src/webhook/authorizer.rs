@@ -9,6 +9,7 @@ use std::sync::Arc;
 use kontiki_api::{
     names,
     selector::{FieldSelector, LabelSelector},
+    status::Status,
 };
 use kontiki_cel::{EvalError, Host, Value as CelValue};
 use parking_lot::Mutex;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use crate::{
     admission::{Context, Request},
     auth::UserInfo,
-    authorization::{Attributes, Authorizer, Decision, chain::AuthorizerChain},
+    authorization::{Attributes, Authorizer, Decision, Failure, chain::AuthorizerChain},
 };
 
 /// Authorization checks for the expressions of one request, with cached webhook decisions.
@@ -51,7 +52,8 @@ impl CelAuthorizer {
         loop {
             let verdict = judge();
             let Some((user, wanted)) = self.answers.lock().open.take() else { return verdict };
-            let decision = context.access.decide(&user, &wanted).await;
+            let failed = |status: Status| Decision::Unknown(Failure { error: status.message, ..Failure::default() });
+            let decision = context.access.decide(&user, &wanted).await.unwrap_or_else(failed);
             self.answers.lock().known.push(((user, wanted), decision));
         }
     }

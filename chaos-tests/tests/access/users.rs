@@ -1,8 +1,8 @@
-//! Revocation of a user's and the administrator's certificates, on the servers and the kubelets of a local cluster.
+//! Revocation of certificates and deletion of a ServiceAccount, on the servers and the kubelets of a local cluster.
 
 use std::{
     fs::{self, File},
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
 };
 
@@ -14,11 +14,13 @@ use kontiki_chaos_tests::{
     kubectl::{Kubectl, program},
     process::Running,
 };
+use serde_json::{Value, json};
 
 use crate::wait;
 
 /// How kubectl reports a 401.
 const UNAUTHORIZED: &str = "You must be logged in";
+const IDLE: &str = "echo started; sleep 1000";
 
 pub fn revocation(host: &Host) -> Result<()> {
     let run = |line: &str| host.kontiki(&words(line));
@@ -27,8 +29,8 @@ pub fn revocation(host: &Host) -> Result<()> {
     host.import_tiny()?;
     let admin = host.kubectl()?;
     let overrides = r#"{"spec":{"nodeName":"server-1","terminationGracePeriodSeconds":0}}"#;
-    let pod = format!("run idle --image={TINY} --overrides={overrides} --command -- sleep 1000");
-    wait("the pod is created", || admin.run(&words(&pod)))?;
+    let pod = format!("run idle --image={TINY} --overrides={overrides} --command -- sh -c");
+    wait("the pod is created", || admin.run(&[words(&pod), vec![IDLE]].concat()))?;
     admin.run(&words("create clusterrolebinding carol --clusterrole=cluster-admin --user=carol"))?;
     let create = |user: &str, file: &str| host.write(file, run(&format!("kubeconfig create {user}"))?);
     let (carol, dave) = (create("carol", "carol")?, create("dave", "dave")?);
@@ -47,13 +49,18 @@ pub fn revocation(host: &Host) -> Result<()> {
     };
     works(&carol)?;
     admin.run(&words("wait pod/idle --for=condition=Ready --timeout=120s"))?;
-    let streams = open_streams(host, &carol)?;
-    run("kubeconfig revoke carol")?;
-    works(&create("carol", "carol-again")?)?;
-    is_refused(&carol, &endpoints)?;
-    for (name, mut stream) in streams {
-        wait(&format!("{name} ends"), || stream.0.try_wait()?.context("it still runs"))?;
+    let mut streams = open_streams(host, &carol, &endpoints[1])?;
+    let of_robot = open_streams(host, &service_account_kubeconfig(host, &dave)?, &endpoints[1])?;
+    admin.run(&words("delete serviceaccount robot"))?;
+    wait_for_ends(of_robot)?;
+    for (name, stream) in &mut streams {
+        ensure!(stream.0.try_wait()?.is_none(), "{name} ended with another user's token");
     }
+    run("kubeconfig revoke carol")?;
+    let carol_again = create("carol", "carol-again")?;
+    works(&carol_again)?;
+    is_refused(&carol, &endpoints)?;
+    wait_for_ends(streams)?;
     probe(host, &dave, &endpoints[0])?;
     let list = run("kubeconfig list")?;
     let revoked: Vec<bool> = list.lines().filter(|row| row.starts_with("carol ")).map(|row| row.contains("revoked")).collect();
@@ -84,6 +91,23 @@ pub fn revocation(host: &Host) -> Result<()> {
         wait("the new admin kubeconfig works", || probe(host, &of_server, endpoint))?;
         fails(probe(host, &copy, endpoint), UNAUTHORIZED)?;
     }
+    fails(probe(host, &carol_again, &endpoints[0]), "ServiceUnavailable")
+}
+
+/// Creates the ServiceAccount `robot` as a cluster administrator, and returns a copy of a kubeconfig with its token.
+fn service_account_kubeconfig(host: &Host, template: &Path) -> Result<PathBuf> {
+    let admin = host.kubectl()?;
+    admin.run(&words("create serviceaccount robot"))?;
+    admin.run(&words("create clusterrolebinding robot --clusterrole=cluster-admin --serviceaccount=default:robot"))?;
+    let mut config: Value = serde_json::from_str(&Kubectl::new(&program()?, template).run(&words("config view --raw -o json"))?)?;
+    config["users"][0]["user"] = json!({ "token": admin.run(&words("create token robot"))?.trim() });
+    host.write("robot", config.to_string())
+}
+
+fn wait_for_ends(streams: Vec<(String, Running)>) -> Result<()> {
+    for (name, mut stream) in streams {
+        wait(&format!("{name} ends"), || stream.0.try_wait()?.context("it still runs"))?;
+    }
     Ok(())
 }
 
@@ -100,25 +124,37 @@ fn fails(result: Result<String>, expected: &str) -> Result<()> {
 /// Sends a request that needs no quorum to a server or a kubelet, from the nodes' network.
 fn probe(host: &Host, kubeconfig: &Path, endpoint: &str) -> Result<String> {
     let path = if endpoint.ends_with(":6443") { "/version" } else { "/healthz" };
-    let mut command = Command::new("nsenter");
-    command.arg(format!("--net=/run/netns/kontiki-{}", host.name)).arg(program()?);
-    command.args(["--request-timeout=30s", "--server", endpoint, "get", "--raw", path]);
-    text(&command.env("KUBECONFIG", kubeconfig).env("NO_PROXY", "*").output()?).with_context(|| endpoint.to_owned())
+    let mut command = get_raw(host, endpoint, path)?;
+    text(&command.arg("--request-timeout=60s").env("KUBECONFIG", kubeconfig).output()?).with_context(|| endpoint.to_owned())
 }
 
-/// Starts long-running requests over REST and gRPC, and waits for the first output of each.
-fn open_streams(host: &Host, kubeconfig: &Path) -> Result<Vec<(&'static str, Running)>> {
+fn get_raw(host: &Host, endpoint: &str, path: &str) -> Result<Command> {
+    let mut command = Command::new("nsenter");
+    command.arg(format!("--net=/run/netns/kontiki-{}", host.name)).arg(program()?);
+    command.args(["--server", endpoint, "get", "--raw", path]).env("NO_PROXY", "*");
+    Ok(command)
+}
+
+/// Starts long-running requests over REST, over gRPC and to the pod's kubelet, and waits for the first output of each.
+fn open_streams(host: &Host, kubeconfig: &Path, kubelet: &str) -> Result<Vec<(String, Running)>> {
     let kubectl = Kubectl::new(&program()?, kubeconfig);
-    let (watch, exec) = (["get", "pods", "--watch"], ["exec", "idle", "--", "sh", "-c", "echo started; sleep 1000"]);
+    let watch = ["get", "pods", "--watch"];
+    let exec = ["exec", "idle", "--", "sh", "-c", IDLE];
+    let logs = "/containerLogs/default/idle/idle?follow=true";
     let mut streams = Vec::new();
     for (name, mut command) in [
         ("rest-watch", kubectl.command(&watch)),
         ("rest-exec", kubectl.command(&exec)),
         ("rest-port-forward", kubectl.command(&["port-forward", "idle", ":80"])),
+        ("rest-logs", kubectl.command(&["logs", "--follow", "idle"])),
+        ("rest-proxy", kubectl.command(&["get", "--raw", &format!("/api/v1/nodes/server-1/proxy{logs}")])),
+        ("kubelet-logs", get_raw(host, kubelet, logs)?),
+        ("grpc-logs", host.command(&["logs", "--follow", "idle"])),
         ("grpc-watch", host.command(&watch)),
         ("grpc-exec", host.command(&exec)),
     ] {
-        let log = host.directory().join(name);
+        let name = format!("{name}-of-{}", kubeconfig.file_name().unwrap_or_default().display());
+        let log = host.directory().join(&name);
         command.env("KUBECONFIG", kubeconfig).stdout(File::create(&log)?).stderr(File::create(log.with_extension("err"))?);
         let mut stream = Running::start(&mut command)?;
         wait(&format!("{name} starts"), || (!fs::read(&log)?.is_empty()).then_some(()).context("no output"))?;

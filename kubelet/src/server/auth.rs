@@ -16,6 +16,10 @@ use serde_json::{Value, json};
 const CACHE_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of cached decisions.
 const CACHE_MAX: usize = 256;
+/// Interval between the reviews of a token that has an open stream.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a stream stays open while its token cannot be reviewed.
+const UNVERIFIED_MAX: Duration = Duration::from_secs(30);
 
 /// Common name of the API servers' client certificate.
 const API_SERVER: &str = "kube-apiserver-kubelet-client";
@@ -96,7 +100,7 @@ fn unknown() -> Refusal {
     (StatusCode::UNAUTHORIZED, "Unauthorized".to_owned())
 }
 
-fn token(headers: &HeaderMap) -> Option<String> {
+pub fn token(headers: &HeaderMap) -> Option<String> {
     Some(headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")?.trim().to_owned())
 }
 
@@ -123,7 +127,7 @@ impl Authorizer {
             Ok(answer) => answer,
             Err(error) => {
                 tracing::warn!(%error, "cannot authorize a request with the API server");
-                return Err((StatusCode::INTERNAL_SERVER_ERROR, "Authorization error".to_owned()));
+                return Err((StatusCode::SERVICE_UNAVAILABLE, "Authorization error".to_owned()));
             }
         };
         let mut known = self.known.lock();
@@ -132,6 +136,24 @@ impl Authorizer {
             known.insert(key, (now, answer.clone()));
         }
         answer
+    }
+
+    /// Waits until a token is invalid or cannot be verified, and then forgets the decisions about it.
+    pub async fn invalidated(&self, token: String) {
+        let credential = Credential::Token(token);
+        let mut deadline = tokio::time::Instant::now() + UNVERIFIED_MAX;
+        loop {
+            let review = async {
+                tokio::time::sleep(REVIEW_INTERVAL.mul_f64(rand::random_range(0.8..1.2))).await;
+                self.user(&credential).await
+            };
+            match tokio::time::timeout_at(deadline, review).await {
+                Ok(Ok(Some(_))) => deadline = tokio::time::Instant::now() + UNVERIFIED_MAX,
+                Ok(Err(error)) => tracing::debug!(%error, "cannot review the token of a stream"),
+                Ok(Ok(None)) | Err(_) => break,
+            }
+        }
+        self.known.lock().retain(|(cached, ..), _| *cached != credential);
     }
 
     /// The credential's UserInfo; `None` for an invalid token.
@@ -225,6 +247,34 @@ mod tests {
             assert_eq!(answer.err().map(|(code, _)| code), refusal, "{name} of {group} at {path}");
         }
         assert_eq!(authorizer.admit(None, &Method::GET, "/metrics", &headers).await, Err(unknown()));
+    }
+
+    /// A fake API server that responds to every TokenReview with this HTTP code and verdict.
+    struct Reviews(u16, bool);
+
+    #[async_trait]
+    impl Transport for Reviews {
+        async fn send(&self, _: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+            let body = Bytes::from(json!({"status": {"authenticated": self.1}}).to_string());
+            Ok(http::Response::builder().status(self.0).body(Full::new(body).map_err(Into::into).boxed_unsync()).unwrap())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_ends_when_its_token_is_rejected_or_stays_unverified() {
+        for (reviews, within, ends) in [
+            (Reviews(201, true), 10 * UNVERIFIED_MAX, false),
+            (Reviews(201, false), 2 * REVIEW_INTERVAL, true),
+            (Reviews(503, false), UNVERIFIED_MAX / 2, false),
+            (Reviews(503, false), 2 * UNVERIFIED_MAX, true),
+        ] {
+            let authorizer = Authorizer::new(Client::new(Arc::new(reviews), "test"), "a");
+            assert_eq!(
+                tokio::time::timeout(within, authorizer.invalidated("token".to_owned())).await.is_ok(),
+                ends,
+                "{within:?}"
+            );
+        }
     }
 
     #[test]

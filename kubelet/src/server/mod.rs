@@ -16,6 +16,7 @@ mod stats;
 mod streams;
 mod system_logs;
 mod tls;
+mod token_streams;
 
 #[doc(hidden)]
 pub use self::streams::spdy::fuzz;
@@ -185,7 +186,13 @@ async fn connect(shared: Arc<Shared>, stream: TcpStream, handshake: OwnedSemapho
     let stream = shaken.map_err(|_| "TLS handshake timed out")?.map_err(|error| error.to_string())?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     let (subject, withdrawn) = shared.trust.identify(chain, current);
-    let stream = Interruptible::new(stream, withdrawn);
+    let (token_streams, must_close) = token_streams::TokenStreams::new();
+    let stream = Interruptible::new(stream, async move {
+        tokio::select! {
+            () = withdrawn => {}
+            () = must_close => {}
+        }
+    });
     let has_room = subject.as_ref().is_some_and(auth::Subject::is_exempt_from_connection_limit);
     let _room = if has_room {
         None
@@ -194,9 +201,14 @@ async fn connect(shared: Arc<Shared>, stream: TcpStream, handshake: OwnedSemapho
     };
     let answer = |request: Request<Incoming>| {
         let (shared, subject) = (Arc::clone(&shared), subject.clone());
+        let token_streams = token_streams.clone();
         async move {
             let is_head = request.method() == Method::HEAD;
+            let token = auth::token(request.headers()).filter(|_| subject.is_none());
             let mut answer = shared.handle(request, subject.as_ref()).await;
+            if let Some(token) = token {
+                answer = token_streams.limit(answer, Box::pin(async move { shared.auth.invalidated(token).await }));
+            }
             // hyper strips the body of a HEAD response only for HTTP/1.
             if is_head {
                 *answer.body_mut() = Empty::new().map_err(|never| match never {}).boxed_unsync();

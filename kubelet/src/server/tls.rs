@@ -4,6 +4,7 @@ use std::{
     fmt,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use futures::future::BoxFuture;
@@ -22,6 +23,9 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::auth::Subject;
 use crate::{Error, options::Certificate};
+
+/// Longest sleep before the wall clock, which may jump, is read again.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Resolves the node's current certificate on each handshake.
 struct CertificateResolver(Certificate);
@@ -91,7 +95,7 @@ impl Trust {
     }
 
     /// Takes a chain from a handshake with `verified_by`. Returns its subject, unless it is revoked, and a future that
-    /// completes when that subject is revoked or its CA is removed.
+    /// completes when the chain expires, that subject is revoked or its CA is removed.
     pub fn identify(
         &self,
         chain: Vec<CertificateDer<'static>>,
@@ -102,16 +106,34 @@ impl Trust {
         let valid = presented.filter(|(subject, not_before)| !revocations.borrow().is_revoked(&subject.name, *not_before));
         let Some((subject, not_before)) = valid else { return (None, Box::pin(std::future::pending())) };
         let (name, connected) = (subject.name.clone(), UnixTime::now());
+        let expiry = expiry(&chain, Timestamp::now());
         let withdrawn = async move {
             let is_untrusted = |tls: &Arc<Tls>| {
                 !Arc::ptr_eq(tls, &verified_by) && tls.verifier.verify_client_cert(&chain[0], &chain[1..], connected).is_err()
             };
             tokio::select! {
+                () = sleep_until(expiry) => {}
                 _ = tls.wait_for(is_untrusted) => {}
                 _ = revocations.wait_for(|list| list.is_revoked(&name, not_before)) => {}
             }
         };
         (Some(subject), Box::pin(withdrawn))
+    }
+}
+
+/// The earliest `notAfter` of a verified chain. An issuer that had already expired is not part of the verified path.
+fn expiry(chain: &[CertificateDer<'_>], now: Timestamp) -> Timestamp {
+    let not_after = |certificate: &CertificateDer<'_>| {
+        let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+        Timestamp::from_second(parsed.validity().not_after.timestamp()).ok()
+    };
+    let issuers = chain.iter().skip(1).filter_map(not_after).filter(|time| *time >= now);
+    issuers.chain(chain.first().and_then(not_after)).min().unwrap_or(Timestamp::MAX)
+}
+
+async fn sleep_until(time: Timestamp) {
+    while let Ok(remaining) = Duration::try_from(time.duration_since(Timestamp::now())) {
+        tokio::time::sleep(remaining.min(CLOCK_INTERVAL)).await;
     }
 }
 
@@ -140,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connection_ends_with_its_revocation_or_its_ca() {
+    async fn connection_ends_with_its_expiry_its_revocation_or_its_ca() {
         let (directory, (old, issuer), (new, _)) = (tempfile::tempdir().unwrap(), new_ca(), new_ca());
         let path = directory.path().join("ca.crt");
         let write = |pem: &str| write_atomically(&path, pem.as_bytes(), PUBLIC).unwrap();
@@ -150,10 +172,14 @@ mod tests {
         let connect = |user: &str| {
             let mut parameters = CertificateParams::default();
             parameters.distinguished_name.push(DnType::CommonName, user);
+            if user == "expired" {
+                parameters.not_after = rcgen::date_time_ymd(2000, 1, 1);
+            }
             let leaf = parameters.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
             trust.identify(vec![leaf.der().clone()], trust.refresh())
         };
         let ((_, carol), (_, mut dave)) = (connect("carol"), connect("dave"));
+        assert!(connect("expired").1.now_or_never().is_some());
         trust.revocations.send_modify(|list| list.insert(Revocation::new("carol", None, Timestamp::now())));
         assert!(carol.now_or_never().is_some());
         assert!(connect("carol").0.is_none() && connect("dave").0.is_some());

@@ -31,6 +31,10 @@ pub async fn check(context: &Context, request: &Request<'_>, token: &Value, pod:
         _ => return Err(request.forbidden("node may only request 0 or 1 audiences")),
     };
     let is_named = is_named(context, request.namespace, pod, audience).await;
+    if is_named.is_err() {
+        // A lookup that failed for lack of a quorum is not a denial.
+        context.storage.catch_up().await?;
+    }
     if is_named.map_err(|why| request.forbidden(format!("error validating audience {audience:?}: {why}")))? {
         return Ok(());
     }
@@ -43,7 +47,7 @@ pub async fn check(context: &Context, request: &Request<'_>, token: &Value, pod:
         ..Attributes::default()
     };
     let node = &request.user.name;
-    let why = match context.access.decide(request.user, &wanted).await {
+    let why = match context.access.decide(request.user, &wanted).await? {
         Decision::Allowed(_) => return Ok(()),
         Decision::Denied(_) | Decision::Refused(_) => format!("{node} is not authorized to request tokens for this audience"),
         Decision::Unknown(failure) => {

@@ -34,12 +34,12 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
         }
         let refusal = |wanted: Attributes| refusal(context, request.user, wanted);
         if request.operation == Operation::Update
-            && let Some(why) = refusal(deletion(request)).await
+            && let Some(why) = refusal(deletion(request)).await?
         {
             return Err(request.forbidden(format!("cannot set an ownerRef on a resource you can't delete: {why}")));
         }
         let held_up = newly_blocked_owners(object, old);
-        if held_up.is_empty() || refusal(finalization("*", "*", "*", "", "*")).await.is_none() {
+        if held_up.is_empty() || refusal(finalization("*", "*", "*", "", "*")).await?.is_none() {
             return Ok(());
         }
         for owner in held_up {
@@ -51,7 +51,7 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
             };
             let key = &resource.key;
             let namespace = if key.namespaced { request.namespace } else { "" };
-            if let Some(why) = refusal(finalization(key.group, key.version, key.plural, namespace, text(owner, "name"))).await {
+            if let Some(why) = refusal(finalization(key.group, key.version, key.plural, namespace, text(owner, "name"))).await? {
                 return Err(request.forbidden(format!(
                     "cannot set blockOwnerDeletion if an ownerReference refers to a resource you can't set finalizers on: {why}"
                 )));
@@ -62,12 +62,12 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
 }
 
 /// If the action is not authorized, returns the reason and error, formatted as in kube-apiserver.
-async fn refusal(context: &Context, user: &UserInfo, wanted: Attributes) -> Option<String> {
-    match context.access.decide(user, &wanted).await {
+async fn refusal(context: &Context, user: &UserInfo, wanted: Attributes) -> Result<Option<String>, Status> {
+    Ok(match context.access.decide(user, &wanted).await? {
         Decision::Allowed(_) => None,
         Decision::Denied(reason) | Decision::Refused(reason) => Some(format!("{reason}, <nil>")),
         Decision::Unknown(failure) => Some(format!("{}, {}", failure.reason, failure.error)),
-    }
+    })
 }
 
 fn owners(object: &Value) -> &[Value] {

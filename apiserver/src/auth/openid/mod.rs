@@ -10,7 +10,11 @@ mod flags;
 mod issuer;
 mod reload;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    hash::{Hash, Hasher},
+    sync::Arc,
+    time::Duration,
+};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
@@ -29,7 +33,7 @@ pub use self::{
     reload::{ConfigurationFile, Issuers},
 };
 use super::{
-    UserInfo,
+    TokenError, UserInfo,
     keys::{TOKEN_BYTES_MAX, validation},
 };
 use crate::outbound::{self, Target, tls};
@@ -49,6 +53,7 @@ const KEY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 struct Key {
     id: Option<String>,
     decoding: DecodingKey,
+    published: Jwk,
 }
 
 /// Verifies tokens of one issuer.
@@ -120,7 +125,9 @@ impl OpenId {
         let keys = set["keys"].as_array().into_iter().flatten();
         // Skip keys that do not parse, such as those not meant for signatures.
         let keys = keys.filter_map(|key| serde_json::from_value::<Jwk>(key.clone()).ok());
-        Ok(keys.filter_map(|key| Some(Key { decoding: DecodingKey::from_jwk(&key).ok()?, id: key.common.key_id })).collect())
+        let decode =
+            |key: Jwk| Some(Key { decoding: DecodingKey::from_jwk(&key).ok()?, id: key.common.key_id.clone(), published: key });
+        Ok(keys.filter_map(decode).collect())
     }
 
     async fn get(&self, url: &str) -> Result<Value, String> {
@@ -141,19 +148,31 @@ impl OpenId {
     }
 
     /// Authenticates a token; `None` if it is not from this issuer.
-    pub async fn user(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, String>> {
-        if token.len() > TOKEN_BYTES_MAX || unverified_issuer(token)? != self.issuer.url {
+    pub async fn user(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, TokenError>> {
+        if token.len() > TOKEN_BYTES_MAX || unverified_claims(token)?["iss"] != self.issuer.url.as_str() {
             return None;
         }
         let claims = match self.verify(token) {
             None if self.lacks_key_of(token) => {
-                self.wait_for_keys().await;
-                self.verify(token)
+                let is_refreshed = self.wait_for_keys().await;
+                let claims = self.verify(token);
+                if claims.is_none() && !is_refreshed {
+                    return Some(Err(TokenError::unavailable("the signing keys of its issuer cannot be fetched")));
+                }
+                claims
             }
             verified => verified,
         };
-        let Some(claims) = claims else { return Some(Err("oidc: verify token: failed to verify signature".to_owned())) };
-        Some(self.issuer.user(&claims, now))
+        let Some(claims) = claims else {
+            return Some(Err(TokenError::invalid("oidc: verify token: failed to verify signature")));
+        };
+        Some(self.issuer.user(&claims, now).map_err(TokenError::invalid))
+    }
+
+    /// Hashes this issuer's identity, which a reload of the configuration changes, and its signing keys.
+    pub fn hash_keys(&self, hasher: &mut impl Hasher) {
+        std::ptr::hash(self, hasher);
+        self.keys.borrow().iter().for_each(|key| key.published.hash(hasher));
     }
 
     /// Returns a token's claims if its signature is valid.
@@ -173,19 +192,22 @@ impl OpenId {
         named.is_none_or(|name| !self.keys.borrow().iter().any(|key| key.id.as_ref() == Some(&name)))
     }
 
-    /// Requests a rate-limited key refresh and waits for it, up to [`KEY_WAIT_TIMEOUT`].
-    async fn wait_for_keys(&self) {
+    /// Requests a rate-limited key refresh and waits for it, up to [`KEY_WAIT_TIMEOUT`]. Returns whether it succeeded.
+    async fn wait_for_keys(&self) -> bool {
         let mut keys = self.keys.subscribe();
         self.wanted.notify_one();
-        let _ = tokio::time::timeout(KEY_WAIT_TIMEOUT, keys.changed()).await;
+        tokio::time::timeout(KEY_WAIT_TIMEOUT, keys.changed()).await.is_ok()
     }
 }
 
-/// A token's `iss` claim, without verifying the signature.
-fn unverified_issuer(token: &str) -> Option<String> {
-    let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
-    claims["iss"].as_str().map(str::to_owned)
+fn unverified_claims(token: &str) -> Option<Value> {
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()
+}
+
+/// The `exp` claim of a token that has been verified; `None` if it is out of range.
+pub(super) fn expiry(token: &str) -> Option<Timestamp> {
+    Timestamp::from_second(unverified_claims(token)?["exp"].as_f64()?.ceil() as i64).ok()
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -79,3 +79,25 @@ async fn tokens_authenticate_before_and_after_key_rotation() {
     assert_eq!(openid.user(&second.sign(&claims), now).await.unwrap().unwrap().name, "ann");
     assert!(openid.user(&stranger.sign(&claims), now).await.unwrap().is_err());
 }
+
+#[tokio::test]
+async fn token_is_not_rejected_while_the_issuers_keys_are_unavailable() {
+    let settings = Settings {
+        issuer_url: "https://issuer.invalid".into(),
+        client_id: "kube".into(),
+        username_claim: "sub".into(),
+        signing_algorithms: vec!["ES256".into()],
+        ..Settings::default()
+    };
+    // Without its background task, the verifier never fetches the keys.
+    let openid = OpenId {
+        issuer: Issuer::of_flags(settings).unwrap().unwrap(),
+        is_found: watch::Sender::default(),
+        keys: watch::Sender::default(),
+        wanted: Notify::new(),
+    };
+    tokio::time::pause();
+    let token = Signer::new().sign(&json!({"iss": "https://issuer.invalid"}));
+    let result = openid.user(&token, Timestamp::now()).await.unwrap();
+    assert!(matches!(&result, Err(TokenError::Unknown(status)) if status.code == 503), "{result:?}");
+}

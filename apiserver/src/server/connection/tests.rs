@@ -24,7 +24,7 @@ fn connect(handle: &Handle, client: Peer) -> DuplexStream {
     connect_with(handle, client, TEST_IDLE_TIMEOUT)
 }
 
-fn connect_with(handle: &Handle, client: Peer, timeout: Duration) -> DuplexStream {
+pub(super) fn connect_with(handle: &Handle, client: Peer, timeout: Duration) -> DuplexStream {
     let server = Server { grpc: Grpc::new(handle.clone()), handle: handle.clone(), component: None };
     let (near, far) = tokio::io::duplex(1 << 16);
     let (calls, leaving) = (RequestExecutor::default(), CancellationToken::new());

@@ -50,7 +50,7 @@ async fn review(client: &Client, api_version: &str, kind: &str, spec: Value) -> 
     let body = json!({ "apiVersion": api_version, "kind": kind, "spec": spec }).to_string();
     let response = client.request(Method::POST, path, "application/json", body.into()).await.map_err(|error| {
         tracing::warn!(%error, "cannot create a {kind} for a request for metrics");
-        (StatusCode::INTERNAL_SERVER_ERROR, "Authorization error".to_owned())
+        (StatusCode::SERVICE_UNAVAILABLE, "Authorization error".to_owned())
     })?;
     Ok(serde_json::from_slice::<Value>(&response).unwrap_or_default()["status"].clone())
 }
