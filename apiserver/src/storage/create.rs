@@ -8,7 +8,7 @@ use kontiki_proto::{etcdserverpb as pb, mvccpb};
 use serde_json::Value;
 
 use super::{
-    Condition, Guard, Storage, Written,
+    Condition, Guard, Quota, Storage, Written,
     guard::{read_conflicts_on_failure, refusals},
     keys, store_failure, unknown_outcome,
     write::{encode, first_pair, is_absent, pair, put, revision_of},
@@ -88,7 +88,8 @@ impl Storage {
     /// Commits a create transaction. Retries once if the first attempt was lost, for example during a leader change.
     async fn insert(&self, resource: &Resource, key: &str, uid: &str, request: pb::TxnRequest) -> Result<CreateOutcome, Status> {
         let before = self.caches.current_revision();
-        let error = match timed("create", resource, self.kv.txn(request.clone())).await {
+        let quota = Quota::of_key(key);
+        let error = match timed("create", resource, self.txn(request.clone(), quota)).await {
             Ok(answer) => return Ok(CreateOutcome::of(answer)),
             Err(error) if error.is_undecided() => error,
             Err(error) => return Err(store_failure(&error)),
@@ -98,7 +99,7 @@ impl Storage {
             Some(None) => {}
             None => return Err(unknown_outcome(&error)),
         }
-        match timed("create", resource, self.kv.txn(request)).await {
+        match timed("create", resource, self.txn(request, quota)).await {
             Ok(answer) => match first_pair(&answer) {
                 // The first attempt was committed late.
                 Some(pair) if self.is(resource, key, &pair, uid).await => Ok(CreateOutcome::Created(pair.create_revision)),

@@ -1,9 +1,9 @@
-//! Expels a joined agent in the transaction that removes its Node: deletes its node record, revokes its certificates and stores
-//! an [`Expulsion`]. No crash can leave a deleted Node with a valid certificate.
+//! Expels a joined agent in the transaction that removes its Node or marks it for deletion: deletes its node record, revokes its
+//! certificates and stores an [`Expulsion`]. Neither a crash nor a finalizer can leave a deleted Node with a valid certificate.
 
 use jiff::Timestamp;
 use kontiki_api::{
-    object::{self, meta, stored_bytes, text},
+    object::{self, Encoded, meta, stored_bytes, text},
     records::{self, EXPULSION, Expulsion, JOINED_ANNOTATION, NAMESPACE, NODE},
     registry::{self, Resource},
     resources::SECRETS,
@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
-    Condition, Storage, keys,
+    Condition, Outcome, Storage, keys,
     write::{delete, put},
 };
 
@@ -46,9 +46,32 @@ impl Storage {
         }
     }
 
-    /// The writes that accompany the removal of a Node. There are none for a server or for an agent that did not join.
-    pub(super) async fn expel(&self, node: &Value) -> Result<Vec<pb::RequestOp>, Status> {
-        let (name, revision, time) = (meta::name(node), self.catch_up().await?, Timestamp::now());
+    /// The writes that accompany a change of the Node `stored`. Any write of a terminating Node expels its agent, unless that
+    /// is done, because a server of 0.3.0 marks a Node without expelling it.
+    pub(super) async fn expel_if_deleted(&self, stored: &Encoded, outcome: &mut Outcome) -> Result<Vec<pb::RequestOp>, Status> {
+        match outcome {
+            Outcome::Remove(node, _) => self.expel(node, meta::is_deleting(&stored.value())).await,
+            Outcome::Store(node, _) if meta::is_deleting(node) => {
+                let writes = self.expel(node, meta::is_deleting(&stored.value())).await?;
+                if !writes.is_empty() {
+                    // The Node stays Ready until its lease expires, but its kubelet cannot start another pod.
+                    node["spec"]["unschedulable"] = json!(true);
+                }
+                Ok(writes)
+            }
+            Outcome::Store(..) | Outcome::StoreBytes(_) => Ok(Vec::new()),
+        }
+    }
+
+    /// The writes that expel a Node's machine. There are none for a server or for an agent that did not join.
+    async fn expel(&self, node: &Value, was_terminating: bool) -> Result<Vec<pb::RequestOp>, Status> {
+        let name = meta::name(node);
+        let revision = self.catch_up().await?;
+        // A second expulsion would invalidate the join tokens that were created since the first.
+        if was_terminating && self.is_expelled(name) {
+            return Ok(Vec::new());
+        }
+        let time = Timestamp::now();
         let secret_hash = match self.cached_record(NODE, name)?.and_then(|secret| records::decode::<Value>(NODE, &secret)) {
             Some(record) if record["role"] == "agent" => text(&record, "/secret_hash").to_owned(),
             // The agent joined after the backup from which the cluster was restored.
@@ -138,6 +161,38 @@ mod tests {
             admin(&handle, Method::DELETE, "/api/v1/nodes", Value::Null).await;
             assert_eq!(register(&handle, &annotations).await, expected, "{role:?} {annotations}");
         }
+    }
+
+    #[tokio::test]
+    async fn node_with_a_finalizer_is_expelled_once_when_its_deletion_starts() {
+        let handle = testing::server().await;
+        let path = "/api/v1/nodes/a";
+        let finalizers = |names: Value| json!({ "metadata": { "finalizers": names } });
+        let records = async || admin(&handle, Method::GET, RECORDS, Value::Null).await["items"].take();
+        join(&handle, "agent").await;
+        assert_eq!(register(&handle, &json!({ JOINED_ANNOTATION: "true" })).await, 201);
+        admin(&handle, Method::PATCH, path, finalizers(json!(["example.com/inventory"]))).await;
+
+        let node = admin(&handle, Method::DELETE, path, Value::Null).await;
+        assert_eq!(node["spec"]["unschedulable"], true);
+        let expelled = records().await;
+        assert_eq!(Revocation::from_secret(&expelled[1]).unwrap().user, "system:node:a");
+
+        admin(&handle, Method::DELETE, path, Value::Null).await;
+        admin(&handle, Method::PATCH, path, finalizers(Value::Null)).await;
+        assert_eq!(records().await, expelled);
+        assert_eq!(register(&handle, &json!({})).await, 403);
+    }
+
+    #[tokio::test]
+    async fn terminating_node_that_is_still_a_member_is_expelled_by_another_deletion() {
+        let handle = testing::server().await;
+        let node = json!({ "metadata": { "name": "a", "finalizers": ["example.com/inventory"] } });
+        admin(&handle, Method::POST, "/api/v1/nodes", node).await;
+        admin(&handle, Method::DELETE, "/api/v1/nodes/a", Value::Null).await;
+        join(&handle, "agent").await;
+        admin(&handle, Method::DELETE, "/api/v1/nodes/a", Value::Null).await;
+        admin(&handle, Method::GET, &format!("{RECORDS}/kontiki-expulsion-a"), Value::Null).await;
     }
 
     #[tokio::test]

@@ -11,6 +11,7 @@ mod expulsion;
 mod guard;
 pub mod keys;
 pub mod leader_loss;
+mod quota;
 mod read;
 pub mod root;
 mod write;
@@ -31,6 +32,7 @@ use crate::{
 pub use create::taken;
 pub use event_leases::EventLeases;
 pub use guard::{Claim, Guard, Seen};
+pub use quota::{Quota, is_store_full};
 pub use read::{ListOptions, Page, VersionMatch};
 pub use write::{Condition, Outcome, Transaction, Written};
 

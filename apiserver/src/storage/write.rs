@@ -17,7 +17,7 @@ use kontiki_store::error::Error as StoreError;
 use serde_json::Value;
 
 use super::{
-    Guard, Storage,
+    Guard, Quota, Storage,
     guard::{read_conflicts_on_failure, refusals},
     keys, store_failure, unknown_outcome,
 };
@@ -117,7 +117,8 @@ impl Storage {
                 (current, served)
             }
         };
-        Ok(Transaction { storage: self, resource, key, current, served, decoded: OnceLock::new(), fresh, attempt: 0 })
+        let quota = Quota::of_key(&key);
+        Ok(Transaction { storage: self, resource, key, current, served, decoded: OnceLock::new(), fresh, attempt: 0, quota })
     }
 
     /// Converts a stored object to the resource's served version.
@@ -170,8 +171,9 @@ impl Storage {
         operation: &'static str,
         resource: &Resource,
         request: pb::TxnRequest,
+        quota: Quota,
     ) -> Result<(pb::TxnResponse, Option<Status>), Status> {
-        let unknown = match timed(operation, resource, self.kv.txn(request.clone())).await {
+        let unknown = match timed(operation, resource, self.txn(request.clone(), quota)).await {
             Ok(answer) => return Ok((answer, None)),
             Err(error) if error.is_undecided() => unknown_outcome(&error),
             Err(error) => return Err(store_failure(&error)),
@@ -179,7 +181,7 @@ impl Storage {
         if *self.cut_off.borrow() {
             return Err(unknown);
         }
-        match timed(operation, resource, self.kv.txn(request)).await {
+        match timed(operation, resource, self.txn(request, quota)).await {
             Ok(answer) => Ok((answer, Some(unknown))),
             Err(_) => Err(unknown),
         }
@@ -225,9 +227,15 @@ pub struct Transaction<'a> {
     /// Whether `current` was read after the transaction began.
     fresh: bool,
     attempt: usize,
+    quota: Quota,
 }
 
 impl Transaction<'_> {
+    /// Lets the commit succeed while the store is full.
+    pub fn exempt_from_quota(&mut self) {
+        self.quota = Quota::Exempt;
+    }
+
     /// The object to base the change on, with its resourceVersion.
     #[must_use]
     pub fn object(&self) -> &Value {
@@ -254,7 +262,7 @@ impl Transaction<'_> {
     /// Commits the outcome. Returns `None` if the outcome, including an error, was based on a stale object and must be
     /// recomputed.
     pub async fn commit(&mut self, outcome: Result<Outcome, Status>) -> Result<Option<Written>, Status> {
-        let outcome = match outcome {
+        let mut outcome = match outcome {
             // Retry only if the object has changed, so that webhooks are not called twice with the same input.
             Err(error) if !self.fresh => return if self.is_current().await? { Err(error) } else { Ok(None) },
             outcome => outcome?,
@@ -262,6 +270,10 @@ impl Transaction<'_> {
         let revision = self.resource_version();
         let mut request = pb::TxnRequest { compare: vec![is_at(&self.key, revision)], ..pb::TxnRequest::default() };
         self.decoded.take();
+        if self.resource.key == NODES {
+            request.success = Box::pin(self.storage.expel_if_deleted(&self.current.object, &mut outcome)).await?;
+        }
+        let is_expulsion = !request.success.is_empty();
         let (shown, mut written, guard) = match outcome {
             Outcome::Store(object, guard) => {
                 let (served, stored) = self.storage.both_bytes(self.resource, object).await?;
@@ -270,14 +282,11 @@ impl Transaction<'_> {
             Outcome::StoreBytes(stored) => (stored.clone(), Some(stored), Guard::default()),
             Outcome::Remove(shown, guard) => {
                 request.success.push(delete(&self.key));
-                if self.resource.key == NODES {
-                    request.success.extend(Box::pin(self.storage.expel(&shown)).await?);
-                }
                 (stored_bytes(&shown), None, guard)
             }
         };
         if let Some(stored) = &mut written {
-            if self.current.object.is_stored_as(stored) && guard == Guard::default() && !self.current.stale {
+            if self.current.object.is_stored_as(stored) && guard == Guard::default() && !self.current.stale && !is_expulsion {
                 let is_unchanged = self.fresh || self.is_current().await? && !self.current.stale;
                 return Ok(is_unchanged.then(|| Written::Unchanged(self.served.clone())));
             }
@@ -287,7 +296,8 @@ impl Transaction<'_> {
         self.storage.add_guard(&mut request, &guard)?;
         read_conflicts_on_failure(&mut request, &self.key, &guard);
         let operation = if written.is_some() { "update" } else { "delete" };
-        let (answer, unknown) = self.storage.commit_with_resend(operation, self.resource, request).await?;
+        let quota = if is_expulsion { Quota::Exempt } else { self.quota };
+        let (answer, unknown) = self.storage.commit_with_resend(operation, self.resource, request, quota).await?;
         let found = first_pair(&answer);
         let done = match &unknown {
             _ if answer.succeeded => Some(revision_of(&answer)),

@@ -21,7 +21,7 @@ pub struct FaultyStore {
     loses_answers: bool,
     /// Drops the next transaction before it reaches the store.
     pub loses_request: AtomicBool,
-    /// Fails all transactions with `NoSpace`.
+    /// Fails the transactions that put a key with `NoSpace`, unless they are exempt from the quota.
     pub is_full: AtomicBool,
     /// Makes range requests hang.
     pub is_silent: AtomicBool,
@@ -111,7 +111,8 @@ impl Kv for FaultyStore {
         if self.loses_request.swap(false, Ordering::Relaxed) {
             return Err(Error::TimeoutConnectionLost);
         }
-        if self.is_full.load(Ordering::Relaxed) {
+        let is_put = |operation: &pb::RequestOp| matches!(operation.request, Some(pb::request_op::Request::RequestPut(_)));
+        if self.is_full.load(Ordering::Relaxed) && request.success.iter().any(is_put) {
             return Err(Error::NoSpace);
         }
         let key = request.compare.first().map(|compare| compare.key.clone()).unwrap_or_default();
@@ -122,6 +123,10 @@ impl Kv for FaultyStore {
         let answer = self.whole.txn(request).await?;
         self.let_others(&key, Moment::AfterTransaction).await;
         if answer.succeeded && self.loses_answers { Err(Error::TimeoutConnectionLost) } else { Ok(answer) }
+    }
+
+    async fn txn_over_quota(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+        if self.is_full.load(Ordering::Relaxed) { self.whole.txn(request).await } else { self.txn(request).await }
     }
 
     async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {

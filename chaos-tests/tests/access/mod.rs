@@ -2,6 +2,7 @@
 
 mod ca_rotation;
 mod controllers;
+mod full_store;
 mod hardening;
 mod local_rotation;
 mod nodes;
@@ -15,6 +16,7 @@ const TESTS: &[(&str, Test)] = &[
     ("a_hardened_cluster_restricts_pods_and_hides_its_files", hardening::hardened_cluster),
     ("controllers_write_under_identities_that_users_cannot_assume", controllers::identities),
     ("a_deleted_node_is_out_until_it_has_a_new_token", nodes::expulsion),
+    ("access_is_withdrawn_despite_a_full_store_and_finalizers", full_store::withdrawal),
     ("a_revoked_kubeconfig_is_refused_everywhere_and_a_new_one_works", users::revocation),
 ];
 

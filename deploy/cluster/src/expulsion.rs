@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{
+    object::meta,
     records::{EXPULSION, Expulsion},
     resources::NODES,
 };
@@ -52,6 +53,25 @@ pub fn check_token(expulsion: &Expulsion, secret: &str, created: i64) -> Result<
         expulsion.name
     );
     Ok(())
+}
+
+/// Fails while a Node waits for its finalizers. A machine that took its name would be expelled with it.
+pub fn check_not_terminating(node: &Value) -> Result<()> {
+    ensure!(
+        !meta::is_deleting(node),
+        "the Node {} is still being deleted; its name is free once its finalizers are removed: {}",
+        meta::name(node),
+        meta::finalizers(node).collect::<Vec<_>>().join(", ")
+    );
+    Ok(())
+}
+
+/// Returns the Node with this name, if it exists.
+pub async fn find_node(client: &Client, name: &str) -> Result<Option<Value>> {
+    match client.get::<Value>(NODES, "", name).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        node => Ok(Some(node?)),
+    }
 }
 
 /// Whether the node's certificates have expired, and no token is left that must not readmit it. `oldest_token` is a revision.

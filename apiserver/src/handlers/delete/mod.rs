@@ -18,12 +18,12 @@ use serde_json::Value;
 use self::options::Options;
 use super::{encode, hooks::unexpected_conflict, read};
 use crate::{
-    admission::{Operation, Request},
+    admission::{Operation, Request, may_write_records},
     cache::CachedObject,
     negotiate,
     response::Body,
     service::{ApiServer, Call},
-    storage::{Guard, Outcome, Storage, Written},
+    storage::{Guard, Outcome, Quota, Storage, Written, is_store_full},
 };
 
 /// Handles `delete`.
@@ -99,8 +99,31 @@ async fn run(
     name: &str,
     options: &Options,
 ) -> Result<Deleted, Status> {
+    let result = attempt(server, request, resource, namespace, name, options, Quota::Enforced).await;
+    let Some(user) = request.map(|request| request.user).filter(|_| result.as_ref().is_err_and(is_store_full)) else {
+        return result;
+    };
+    // Marking an object stores another copy of it, so only cluster administrators may do that in a full store.
+    if !Box::pin(may_write_records(&server.access, user)).await? {
+        return result;
+    }
+    Box::pin(attempt(server, request, resource, namespace, name, options, Quota::Exempt)).await
+}
+
+async fn attempt(
+    server: &ApiServer,
+    request: Option<&Request<'_>>,
+    resource: &'static Resource,
+    namespace: &str,
+    name: &str,
+    options: &Options,
+    quota: Quota,
+) -> Result<Deleted, Status> {
     let now = Timestamp::now();
     let mut transaction = server.storage.begin(resource, namespace, name).await?;
+    if quota == Quota::Exempt {
+        transaction.exempt_from_quota();
+    }
     loop {
         let current = transaction.take_object();
         let begins = !meta::is_deleting(&current);

@@ -121,6 +121,28 @@ async fn watch_ends_when_a_bound_object_is_deleted() {
 }
 
 #[tokio::test]
+async fn pods_watch_ends_only_if_its_terminating_node_is_expelled() {
+    let fixture = Fixture::start(testing::options()).await;
+    fixture.account("app").await;
+    let mut watches = Vec::new();
+    for (name, annotations) in [("joined", json!({ kontiki_api::records::JOINED_ANNOTATION: "true" })), ("other", json!({}))] {
+        let metadata = json!({ "name": name, "annotations": annotations, "finalizers": ["example.com/hold"] });
+        fixture.admin(Method::POST, "/api/v1/nodes", json!({ "metadata": metadata })).await;
+        let spec = json!({ "nodeName": name, "serviceAccountName": "app", "containers": [{ "name": "a", "image": "a" }] });
+        fixture
+            .admin(Method::POST, "/api/v1/namespaces/default/pods", json!({ "metadata": { "name": name }, "spec": spec }))
+            .await;
+        let token = fixture.token("app", json!({ "apiVersion": "v1", "kind": "Pod", "name": name })).await;
+        watches.push(fixture.settled_watch(&token).await);
+    }
+    for name in ["other", "joined"] {
+        fixture.admin(Method::DELETE, &format!("/api/v1/nodes/{name}"), Value::Null).await;
+    }
+    assert_ends(watches.remove(0), "the watch from the expelled node").await;
+    fixture.assert_open(&mut watches[0], "marker").await;
+}
+
+#[tokio::test]
 async fn watch_ends_when_the_deletion_has_left_the_caches_window() {
     let fixture = Fixture::start(testing::options()).await;
     fixture.account("app").await;

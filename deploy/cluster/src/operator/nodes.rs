@@ -31,6 +31,9 @@ impl Cluster {
         if stored.as_ref().is_some_and(|(record, _)| record.secret_hash == secret_hash) {
             return Ok(());
         }
+        if let Some(node) = expulsion::find_node(&self.client, name).await? {
+            expulsion::check_not_terminating(&node)?;
+        }
         let record = NodeRecord {
             name: name.to_owned(),
             role: Role::Agent,

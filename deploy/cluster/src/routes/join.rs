@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kontiki_api::{records::Expulsion, resources::NODES, status::Status};
-use serde_json::Value;
+use kontiki_api::{records::Expulsion, status::Status};
 
 use super::{Routes, denied, of_store, unavailable};
 use crate::{
@@ -38,15 +37,18 @@ impl Routes {
         self.check_addresses(node, *role)?;
 
         let stored = records::get::<NodeRecord>(client, &node.name).await.map_err(unavailable)?;
-        let node_exists = self.node_exists(&node.name).await?;
+        let existing = expulsion::find_node(client, &node.name).await.map_err(unavailable)?;
         // Read last: a later expulsion deletes the node record, so that its update below fails.
         let expulsion = self.expulsion(&node.name).await?.filter(|_| stored.is_none());
         if let Some(expulsion) = &expulsion {
             let created = expulsion::token_revision(&self.running, &token.id).await.map_err(unavailable)?;
             expulsion::check_token(expulsion, &node.secret, created).map_err(expelled)?;
         }
+        if let Some(existing) = existing.as_ref().filter(|_| *role == Role::Agent) {
+            expulsion::check_not_terminating(existing).map_err(expelled)?;
+        }
         // No kubelet can register an expelled node, so such a Node does not belong to another machine.
-        let node_exists = node_exists && expulsion.is_none();
+        let node_exists = existing.is_some() && expulsion.is_none();
         let members = of_store(&self.running);
         let owners = Owners { record: stored.as_ref().map(|(record, _)| record), node_exists, members: &members };
         admission::check_name(node, *role, &owners, now).map_err(denied)?;
@@ -122,10 +124,7 @@ impl Routes {
     }
 
     async fn node_exists(&self, name: &str) -> Result<bool, Status> {
-        match self.running.client.get::<Value>(NODES, "", name).await {
-            Err(error) if error.is_not_found() => Ok(false),
-            node => node.map(|_| true).map_err(unavailable),
-        }
+        Ok(expulsion::find_node(&self.running.client, name).await.map_err(unavailable)?.is_some())
     }
 
     /// Signs a node's certificate and updates `record`.

@@ -37,6 +37,7 @@ pub struct Metadata {
     pub namespace: String,
     pub creation_timestamp: Option<String>,
     pub deletion_timestamp: Option<String>,
+    pub finalizers: Vec<String>,
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, serde::de::IgnoredAny>,
     owner_references: Vec<Owner>,

@@ -53,6 +53,7 @@ fn has_taint(node: &Object, key: &str) -> bool {
 
 impl<'a> Diagnosis<'a> {
     pub(super) fn check_nodes(&mut self, now: Timestamp) {
+        self.check_deletions();
         self.check_readiness();
         let is_up = |node: &&Object| !self.down.contains(node.metadata.name.as_str()) && !is_leaving(node);
         let nodes: Vec<&Object> = self.observed.nodes().iter().filter(is_up).collect();
@@ -116,6 +117,19 @@ impl<'a> Diagnosis<'a> {
                 self.log_command(name)
             ),
             None => format!("start it, or if it is off for good, run `kontiki {removal} {name}`"),
+        }
+    }
+
+    /// Reports the Nodes whose deletion waits for finalizers.
+    fn check_deletions(&mut self) {
+        let observed = self.observed;
+        for node in observed.nodes().iter().filter(|node| node.metadata.deletion_timestamp.is_some() && !is_leaving(node)) {
+            let name = node.metadata.name.as_str();
+            if !self.down.contains(name) {
+                let message = format!("the deletion of node {name} waits for {}", node.metadata.finalizers.join(", "));
+                let remedy = format!("check the controller of each finalizer, or remove them with `kontiki edit node {name}`");
+                self.add_down("NodeTerminating", name, &message, remedy);
+            }
         }
     }
 

@@ -59,6 +59,20 @@ fn unreadable_state_is_unknown_and_not_healthy() {
 }
 
 #[test]
+fn terminating_node_is_reported_once_with_its_finalizers() {
+    for conditions in [&["Ready"][..], &[]] {
+        let delete = |_: &mut Observed, objects: &mut Objects| {
+            let mut agent = node("a1", conditions);
+            agent.metadata.deletion_timestamp = Some("2027-01-01T00:00:00Z".to_owned());
+            agent.metadata.finalizers = vec!["example.com/inventory".to_owned()];
+            agent.spec.unschedulable = true;
+            objects.nodes.push(agent);
+        };
+        check(delete, &["the deletion of node a1 waits for example.com/inventory"]);
+    }
+}
+
+#[test]
 fn dead_machine_is_reported_as_a_single_problem() {
     let kill = |observed: &mut Observed, objects: &mut Objects| {
         observed.members[2].status = None;
