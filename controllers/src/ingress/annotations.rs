@@ -1,4 +1,4 @@
-//! The annotations of ingress-nginx.
+//! The annotations of an Ingress: those of ingress-nginx, and the demands of [other controllers'](super::foreign).
 //! <https://kubernetes.github.io/ingress-nginx/user-guide/nginx-configuration/annotations/>
 
 use std::net::IpAddr;
@@ -7,10 +7,15 @@ use http::uri::PathAndQuery;
 use ipnet::IpNet;
 use kontiki_routes::{Forward, Path, Protocol, Rewrite};
 
-use super::{objects::IngressPath, patterns, view::Problem};
+use super::{
+    foreign::{self, Demand},
+    objects::IngressPath,
+    patterns,
+    view::Problem,
+};
 use crate::model::Labels;
 
-const PREFIX: &str = "nginx.ingress.kubernetes.io/";
+pub const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 
 #[derive(Default)]
 pub struct Annotations {
@@ -20,6 +25,8 @@ pub struct Annotations {
     pub ssl_redirect: bool,
     /// Also redirects the hosts without TLS.
     pub force_ssl_redirect: bool,
+    /// The key of another controller's annotation that demands HTTPS.
+    pub https_demand: Option<String>,
     pub is_canary: bool,
     pub allowed_sources: Vec<String>,
     /// The status code of every response, if the Ingress cannot be served as it is written.
@@ -34,7 +41,7 @@ impl Annotations {
     pub fn parse(annotations: &Labels) -> Self {
         let mut parsed = Self::default();
         for (key, value) in annotations {
-            let (Some(name), value) = (key.strip_prefix(PREFIX), value.trim()) else { continue };
+            let (Some(name), value) = (key.strip_prefix(NGINX_PREFIX), value.trim()) else { continue };
             let (reason, cause) = match parsed.set(name, value) {
                 Ok(true) => continue,
                 Ok(false) if !restricts_access(name) || matches!(value, "" | "false" | "off") => {
@@ -47,7 +54,50 @@ impl Annotations {
             let code = *parsed.refusal.get_or_insert(if restricts_access(name) { 403 } else { 503 });
             parsed.warnings.push((reason, format!("{key} {cause}; all requests get {code}")));
         }
+        for (key, value) in annotations {
+            // Charts often set the same target under the shared prefix and under ingress-nginx's, which is honoured.
+            let is_duplicate =
+                key == "ingress.kubernetes.io/rewrite-target" && annotations.get(&format!("nginx.{key}")) == Some(value);
+            if !is_duplicate {
+                parsed.set_foreign(key, value);
+            }
+        }
         parsed
+    }
+
+    fn set_foreign(&mut self, key: &str, value: &str) {
+        let Some(demand) = foreign::classify(key, value) else { return };
+        match demand {
+            Demand::Nothing => self.warnings.push(("UnsupportedAnnotation", format!("{key} has no effect"))),
+            Demand::Https => {
+                self.force_ssl_redirect = true;
+                self.https_demand = Some(key.to_owned());
+            }
+            Demand::BackendProtocol(protocol) => self.protocol = self.protocol.or(Some(protocol)),
+            Demand::Allowlist => {
+                if let Err(expected) = self.set_allowlist(value) {
+                    self.forbid("InvalidAnnotation", &format!("{key} must be {expected}"));
+                }
+            }
+            Demand::Unsupported => {
+                self.forbid("UnsupportedAnnotation", &format!("{key} may restrict access and is not supported"))
+            }
+        }
+    }
+
+    fn forbid(&mut self, reason: &'static str, cause: &str) {
+        let code = *self.refusal.get_or_insert(403);
+        self.warnings.push((reason, format!("{cause}; all requests get {code}")));
+    }
+
+    /// The error describes a valid value.
+    fn set_allowlist(&mut self, value: &str) -> Result<(), &'static str> {
+        let ranges: Vec<_> = value.split(',').map(cidr).collect::<Option<_>>().ok_or("a list of addresses or CIDRs")?;
+        if !self.allowed_sources.is_empty() && self.allowed_sources != ranges {
+            return Err("the same as the Ingress's other allowlist");
+        }
+        self.allowed_sources = ranges;
+        Ok(())
     }
 
     /// Returns whether the annotation is supported. The error describes a valid value.
@@ -78,13 +128,7 @@ impl Annotations {
                     _ => return Err("HTTP, HTTPS, GRPC or GRPCS"),
                 });
             }
-            "allowlist-source-range" | "whitelist-source-range" => {
-                let ranges: Vec<_> = value.split(',').map(cidr).collect::<Option<_>>().ok_or("a list of addresses or CIDRs")?;
-                if !self.allowed_sources.is_empty() && self.allowed_sources != ranges {
-                    return Err("the same as allowlist-source-range");
-                }
-                self.allowed_sources = ranges;
-            }
+            "allowlist-source-range" | "whitelist-source-range" => self.set_allowlist(value)?,
             _ => return Ok(false),
         }
         Ok(true)

@@ -163,6 +163,10 @@ impl Compiler<'_> {
                 }
                 _ => {}
             }
+            if let Some(key) = self.annotations.https_demand.as_ref().filter(|_| !has_tls) {
+                let message = format!("{key} demands HTTPS, but {} has no certificate; add spec.tls", patterns::display(name));
+                self.plan.warnings.insert(("MissingCertificate", message));
+            }
             let mut plain = Route { port: HTTP_PORT, host: name.clone(), ..route.clone() };
             if may_redirect && (self.annotations.force_ssl_redirect || (has_tls && self.annotations.ssl_redirect)) {
                 plain.action =

@@ -6,6 +6,7 @@
 //! so withdraws what it has published.
 
 mod annotations;
+mod foreign;
 mod gateways;
 mod index;
 mod ingresses;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use kontiki_routes::{self as table, Host};
+use kontiki_routes::{self as table, Action, Host};
 use serde_json::{Value, json};
 
 use super::{
-    CONTROLLER,
+    CONTROLLER, foreign,
     gateways::{ListenerState, attach, parent_gateway},
     objects::{Gateway, Listener, Object, Route, source},
     patterns::covers,
@@ -32,7 +32,12 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
             parents.push((parent, attached.err()));
         }
     }
-    let rules = Rules::compile(view, api, &plan.shard.source, if parents.is_empty() { &[] } else { route.spec.rules.as_slice() });
+    let mut rules =
+        Rules::compile(view, api, &plan.shard.source, if parents.is_empty() { &[] } else { route.spec.rules.as_slice() });
+    if let Some((reason, cause)) = foreign::restriction(&route.metadata.annotations).filter(|_| !parents.is_empty()) {
+        rules.routes.iter_mut().for_each(|rule| rule.action = Action::Respond(403));
+        plan.warnings.insert((reason, format!("{cause}; all requests get 403")));
+    }
     let added = targets.iter().try_for_each(|(port, host)| {
         rules
             .routes

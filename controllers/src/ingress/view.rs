@@ -9,7 +9,7 @@ use kontiki_routes::{Backend, Host, Protocol, ServicePort, Source};
 use serde::de::DeserializeOwned;
 
 use super::{
-    CONTROLLER,
+    CONTROLLER, foreign,
     index::{Index, key},
     objects::{Class, GATEWAY_GROUP, Gateway, Grant, Ingress, Object, Port, Reference, Route},
     patterns,
@@ -111,6 +111,9 @@ impl View<'_> {
         if service.spec.r#type == "ExternalName" {
             return Err(problem("has the type ExternalName, which could reach another namespace without a grant"));
         }
+        if let Some((reason, cause)) = foreign::restriction(&service.metadata.annotations) {
+            return Err((reason, format!("Service {namespace}/{name} gets no requests: {cause}")));
+        }
         let mut ports = service.spec.ports.iter().filter(|own| own.protocol == "TCP");
         let Some(found) = ports.find(|own| if port.name.is_empty() { own.port == port.number } else { own.name == port.name })
         else {
@@ -120,7 +123,7 @@ impl View<'_> {
         let protocol = match found.app_protocol.as_deref() {
             Some("kubernetes.io/h2c" | "grpc") => Protocol::Http2,
             Some("kubernetes.io/wss" | "https") => Protocol::Http1Tls,
-            _ => Protocol::Http1,
+            _ => foreign::backend_protocol(&service.metadata.annotations, found).unwrap_or_default(),
         };
         let (namespace, name) = (namespace.to_owned(), name.to_owned());
         let service = Some(ServicePort { namespace, name, port: found.port, port_name: found.name.clone() });

@@ -7,17 +7,17 @@ use serde_json::{Value, json};
 use super::{Table, object, secret, with};
 use crate::ingress::{CONTROLLER, objects::GATEWAY_GROUP};
 
-fn listener(protocol: &str, port: u16, hostname: &str) -> Value {
+pub fn listener(protocol: &str, port: u16, hostname: &str) -> Value {
     let (name, allowed) = (format!("{port}{hostname}"), json!({"namespaces": {"from": "Same"}}));
     let tls = json!({"certificateRefs": [{"kind": "Secret", "namespace": "b", "name": "tls"}]});
     json!({"name": name, "protocol": protocol, "port": port, "hostname": hostname, "allowedRoutes": allowed, "tls": tls})
 }
 
-fn gateway(id: &str, listeners: &[Value]) -> Value {
+pub fn gateway(id: &str, listeners: &[Value]) -> Value {
     object("Gateway", id, json!({"gatewayClassName": "kontiki", "listeners": listeners}))
 }
 
-fn plain() -> Value {
+pub fn plain() -> Value {
     gateway("a/gw", &[listener("HTTP", 80, "")])
 }
 
@@ -25,7 +25,7 @@ fn parent() -> Value {
     json!({"group": GATEWAY_GROUP, "kind": "Gateway", "namespace": "a", "name": "gw"})
 }
 
-fn route(id: &str, rules: &[Value]) -> Value {
+pub fn route(id: &str, rules: &[Value]) -> Value {
     object("HTTPRoute", id, json!({"parentRefs": [parent()], "rules": rules}))
 }
 
@@ -33,7 +33,7 @@ fn backend(name: &str) -> Value {
     json!({"kind": "Service", "namespace": if name == "three" { "b" } else { "a" }, "name": name, "port": 80, "weight": 1})
 }
 
-fn rule(prefix: &str, service: &str) -> Value {
+pub fn rule(prefix: &str, service: &str) -> Value {
     json!({"matches": [{"path": {"type": "PathPrefix", "value": prefix}}], "backendRefs": [backend(service)]})
 }
 
@@ -43,7 +43,7 @@ fn grant(id: &str, from: &str, to: &str, name: &str) -> Value {
 }
 
 /// The reasons of the conditions at `pointer` in an object's status, with `!` before those that are false.
-fn reasons(table: &Table, name: &str, pointer: &str) -> String {
+pub fn reasons(table: &Table, name: &str, pointer: &str) -> String {
     let reason = |one: &Value| format!("{}{}", if one["status"] == "True" { "" } else { "!" }, text(one, "/reason"));
     items(table.plans[name].status.pointer(pointer).unwrap(), "/conditions").map(reason).collect::<Vec<_>>().join(" ")
 }

@@ -10,12 +10,12 @@ use crate::{
     testing,
 };
 
-fn backend(service: &str) -> Value {
+pub fn backend(service: &str) -> Value {
     json!({"service": {"name": service, "port": {"name": "web"}}})
 }
 
 /// Each rule is `HOST PATHTYPE PATH SERVICE`.
-fn ingress(id: &str, rules: &[&str]) -> Value {
+pub fn ingress(id: &str, rules: &[&str]) -> Value {
     let rule = |rule: &&str| {
         let words: Vec<_> = rule.split(' ').collect();
         json!({"host": words[0], "http": {"paths": [{"pathType": words[1], "path": words[2], "backend": backend(words[3])}]}})
@@ -23,7 +23,7 @@ fn ingress(id: &str, rules: &[&str]) -> Value {
     object("Ingress", id, json!({"ingressClassName": "kontiki", "rules": rules.iter().map(rule).collect::<Value>()}))
 }
 
-fn tls(ingress: Value, host: &str) -> Value {
+pub fn tls(ingress: Value, host: &str) -> Value {
     with(ingress, "spec.tls", json!([{"hosts": [host], "secretName": "tls"}]))
 }
 

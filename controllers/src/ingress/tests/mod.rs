@@ -1,6 +1,7 @@
 //! Compiles sets of objects, and checks where the resulting table sends a request.
 #![allow(clippy::unwrap_used)]
 
+mod foreign_annotations;
 mod gateway_api;
 mod ingress_api;
 

@@ -1,0 +1,115 @@
+//! Annotations of other controllers are honoured, or refuse traffic with an event.
+
+use kontiki_routes::{Action, Protocol};
+use serde_json::{Value, json};
+
+use super::{
+    Table,
+    gateway_api::{plain, route, rule},
+    ingress_api::{ingress, tls},
+    object, secret,
+};
+
+/// `annotations` is a list of `KEY=VALUE`, separated by spaces.
+fn annotated(mut object: Value, annotations: &str) -> Value {
+    for (key, value) in annotations.split(' ').filter_map(|pair| pair.split_once('=')) {
+        object["metadata"]["annotations"][key] = json!(value);
+    }
+    object
+}
+
+fn table(annotations: &str) -> Table {
+    let web = ingress("a/web", &["h Prefix / one", "h Prefix /.well-known/acme-challenge/x two"]);
+    Table::of([secret("a/tls"), annotated(tls(web, "h"), annotations)])
+}
+
+#[test]
+fn unsupported_restrictions_refuse_all_requests_with_an_event() {
+    for annotations in [
+        "traefik.ingress.kubernetes.io/router.middlewares=a-login@kubernetescrd",
+        "traefik.ingress.kubernetes.io/router.entryPoints=internal",
+        "traefik.ingress.kubernetes.io/router.tls.options=a-mtls@kubernetescrd",
+        "hub.traefik.io/access-control-policy=login",
+        "ingress.kubernetes.io/auth-type=basic",
+        "ingress.kubernetes.io/rewrite-target=/public",
+        "haproxy.org/deny-list=192.0.2.1",
+        "haproxy.org/allow-list=patterns/ips",
+        "haproxy.org/allow-list=10.0.0.0/8 ingress.kubernetes.io/whitelist-source-range=192.0.2.0/24",
+        "haproxy.com/a-future-option=false",
+        "haproxy-ingress.github.io/oauth=oauth2_proxy",
+        "projectcontour.io/tls-minimum-protocol-version=1.3",
+        "konghq.com/plugins=key-auth",
+        "konghq.com/methods=GET",
+        "konghq.com/headers.x-key=secret",
+        "plugins.konghq.com=key-auth",
+        "nginx.org/basic-auth-secret=users",
+        "alb.ingress.kubernetes.io/inbound-cidrs=192.0.2.0/24",
+    ] {
+        let table = table(annotations);
+        table.check(&["80 h / -> 403", "443 h / -> 403"]);
+        assert!(table.warnings("web").ends_with("Annotation"), "{annotations}");
+    }
+}
+
+#[test]
+fn demand_for_tls_redirects_all_but_the_acme_path() {
+    for annotations in [
+        "traefik.ingress.kubernetes.io/router.entrypoints=websecure",
+        "traefik.ingress.kubernetes.io/router.tls=true",
+        "ingress.kubernetes.io/force-ssl-redirect=true",
+        "kubernetes.io/ingress.allow-http=false",
+        "haproxy.org/ssl-redirect=true",
+        "konghq.com/protocols=https",
+        "nginx.org/redirect-to-https=True",
+    ] {
+        let table = table(annotations);
+        table.check(&["80 h / -> 308", "443 h / -> one", "80 h /.well-known/acme-challenge/x -> two"]);
+        assert_eq!(table.warnings("web"), "", "{annotations}");
+        let without_certificate = Table::of([annotated(ingress("a/web", &["h Prefix / one"]), annotations)]);
+        without_certificate.check(&["80 h / -> 308"]);
+        assert_eq!(without_certificate.warnings("web"), "MissingCertificate");
+    }
+}
+
+#[test]
+fn allowlists_are_honoured() {
+    for key in ["ingress.kubernetes.io/whitelist-source-range", "haproxy.org/allow-list", "haproxy.com/whitelist"] {
+        let table = table(&format!("{key}=192.0.2.0/24"));
+        assert_eq!(table.route("443 h /").unwrap().allowed_sources, ["192.0.2.0/24"]);
+    }
+}
+
+#[test]
+fn harmless_and_unrelated_annotations_leave_the_routes_open() {
+    for annotations in [
+        "traefik.ingress.kubernetes.io/router.entrypoints=web,websecure",
+        "traefik.ingress.kubernetes.io/router.priority=3",
+        "ingress.kubernetes.io/ssl-redirect=false",
+        "ingress.kubernetes.io/rewrite-target=/x nginx.ingress.kubernetes.io/rewrite-target=/x",
+        "haproxy.org/timeout-server=5s",
+        "projectcontour.io/websocket-routes=/",
+        "konghq.com/strip-path=false",
+        "konghq.com/plugins=",
+        "alb.ingress.kubernetes.io/target-type=ip",
+        "cert-manager.io/cluster-issuer=acme",
+        "nothaproxy.org/auth=x",
+    ] {
+        table(annotations).check(&["80 h / -> one", "443 h / -> one"]);
+    }
+}
+
+#[test]
+fn restrictions_on_a_service_or_an_http_route_refuse_requests() {
+    let ports = json!({"ports": [{"name": "web", "port": 80, "protocol": "TCP"}]});
+    let table = Table::of([
+        annotated(object("Service", "a/guarded", ports.clone()), "konghq.com/plugins=key-auth"),
+        annotated(object("Service", "a/secure", ports), "projectcontour.io/upstream-protocol.tls=web"),
+        ingress("a/web", &["h Prefix /a guarded", "h Prefix /b secure"]),
+        plain(),
+        annotated(route("a/api", &[rule("/api", "one")]), "konghq.com/plugins=key-auth"),
+    ]);
+    table.check(&["80 h /a -> 503", "80 h /api -> 403"]);
+    assert_eq!([table.warnings("web"), table.warnings("api")], ["UnsupportedAnnotation"; 2]);
+    let action = &table.route("80 h /b").unwrap().action;
+    assert!(matches!(action, Action::Forward(forward) if forward.backends[0].protocol == Protocol::Http1Tls));
+}
