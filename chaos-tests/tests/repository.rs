@@ -54,7 +54,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("store/judge", "proto"),
     ("apiserver", "duration host proto metrics cel yaml api vpa routes store"),
     ("clients/rust", "host proto api yaml"),
-    ("controllers", "host duration api vpa routes client metrics"),
+    // Only its tests use `ingress`.
+    ("controllers", "host duration api vpa routes client metrics ingress"),
     ("scheduler", "api client metrics"),
     ("controllers/autoscaler", "api client metrics scheduler yaml"),
     ("proxy", "metrics api routes client ingress"),

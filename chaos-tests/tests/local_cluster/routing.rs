@@ -96,9 +96,12 @@ fn ingresses(host: &Host) -> Result<()> {
         ("whitelist-source-range", "192.0.2.0/24", "403 Forbidden"),
         ("ssl-redirect", "true", "https://web.localhost/a/"),
         ("auth-type", "basic", "403 Forbidden"),
+        ("haproxy.org/ssl-redirect", "true", "https://web.localhost/a/"),
+        ("traefik.ingress.kubernetes.io/router.middlewares", "login@file", "403 Forbidden"),
         ("enable-cors", "true", "one /a/"),
     ] {
-        web["metadata"]["annotations"] = json!({ (format!("nginx.ingress.kubernetes.io/{name}")): value });
+        let prefix = if name.contains('/') { "" } else { "nginx.ingress.kubernetes.io/" };
+        web["metadata"]["annotations"] = json!({ (format!("{prefix}{name}")): value });
         apply(host, std::slice::from_ref(&web))?;
         responds(host, url, expected)?;
     }
@@ -106,7 +109,7 @@ fn ingresses(host: &Host) -> Result<()> {
 
     newer["spec"]["ingressClassName"] = "kontiki".into();
     apply(host, &[newer])?;
-    shows(host, "events -n other", "{.items[*].message}", "the older Ingress default/web serves web.localhost/a")?;
+    shows(host, "events -n other", "{.items[*].message}", "web.localhost belongs to Ingress default/web")?;
     responds(host, url, "one /a/")?;
     // Another controller's class ends the service of the older Ingress, which has none.
     apply(

@@ -78,6 +78,8 @@ pub struct ServicePort {
     /// Number or name of the container port.
     pub target_port: Value,
     pub app_protocol: Option<String>,
+    /// 0 for none.
+    pub node_port: u16,
 }
 
 impl Service {

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use kontiki_routes::{self as table, Certificate, HTTP_PORT, HTTPS_PORT, Host};
+use kontiki_routes::{self as table, Certificate, Claim, HTTP_PORT, HTTPS_PORT, Host};
 use serde_json::{Value, json};
 
 use super::{
@@ -53,6 +53,15 @@ fn is_kind(allowed: &Reference, kind: &str) -> bool {
 impl Listener {
     pub fn host(&self) -> Host {
         patterns::host(&self.hostname, Host::Subdomains)
+    }
+
+    /// What the Gateway must hold to serve the listener. The routes of a listener without a hostname hold their own.
+    pub fn claims(&self) -> Vec<Claim> {
+        let name = match self.host() {
+            Host::Any => self.has_tls().then_some(Claim::DefaultCertificate(self.port)),
+            host => Some(Claim::Host(host)),
+        };
+        [Claim::Port(self.port)].into_iter().chain(name).collect()
     }
 
     pub fn has_tls(&self) -> bool {
@@ -105,6 +114,16 @@ impl ListenerState {
             _ => Err(("InvalidCertificateRef", "tls.certificateRefs must name exactly one Secret".to_owned())),
         };
         Self { rejection: rejection.or_else(|| conflict.clone()), conflict, key_pair }
+    }
+
+    /// Acquires the claims of a valid listener, and keeps those of an invalid one.
+    fn acquire(&mut self, view: &View<'_>, plan: &mut Plan, listener: &Listener) {
+        let claims = listener.claims();
+        if self.problem().is_none() {
+            self.rejection = plan.acquire(view, &claims, None).err();
+            self.conflict = self.rejection.clone().filter(|(reason, _)| *reason == "HostnameConflict");
+        }
+        claims.iter().for_each(|claim| plan.keep(view, claim, None));
     }
 
     /// Why the listener is not in the table.
@@ -183,7 +202,10 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>) 
     let problem = match view.get(&api.classes, "GatewayClass", "", &gateway.spec.gateway_class_name) {
         Some(class) if view.serves(&class.spec) => add_listeners(view, api, gateway, &mut plan).err(),
         Some(class) if class.spec.controller != CONTROLLER => None,
-        _ => view.is_published.then(|| ("Pending", "its GatewayClass is absent or not accepted".to_owned())),
+        _ => {
+            gateway.spec.listeners.iter().flat_map(Listener::claims).for_each(|claim| plan.keep(view, &claim, None));
+            view.is_published.then(|| ("Pending", "its GatewayClass is absent or not accepted".to_owned()))
+        }
     };
     if problem.is_some() {
         let wanted = ["Accepted", "Programmed"].map(|kind| unless(kind, problem.as_ref()));
@@ -197,7 +219,9 @@ fn add_listeners(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>
     let attachments = attachments(view, api, gateway);
     let (mut statuses, mut rejected, mut addresses) = (Vec::new(), Vec::new(), BTreeSet::new());
     for listener in &gateway.spec.listeners {
-        let (state, port) = (ListenerState::of(view, api, gateway, listener), listener.port);
+        let port = listener.port;
+        let mut state = ListenerState::of(view, api, gateway, listener);
+        state.acquire(view, plan, listener);
         let unprogrammed = if let Some((reason, message)) = state.problem() {
             plan.warnings.insert((*reason, format!("listener {}: {message}", listener.name)));
             Some(("Invalid", message.clone()))

@@ -1,19 +1,25 @@
 //! Indexes that keep the cost of a change independent of the table's size: which objects read an input, which shards claim a
-//! match or a server name, and which nodes serve a port.
+//! match or a server name, which objects hold a host or a port, and which nodes serve a port.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     net::IpAddr,
+    sync::Arc,
     time::Duration,
 };
 
+use jiff::Timestamp;
 use kontiki_api::names;
 use kontiki_client::reflector::ObjectKey;
-use kontiki_routes::{ADDRESS_ANNOTATION, PORTS_ANNOTATION, Source};
+use kontiki_routes::{ADDRESS_ANNOTATION, Claim, PORTS_ANNOTATION, Source};
 use parking_lot::Mutex;
 
-use super::shard::Stored;
-use crate::{node_lifecycle::Node, run::Queue};
+use super::{
+    holdings::{Holder, Holders, Holdings, Stage},
+    ownership::name_of,
+    shard::Stored,
+};
+use crate::{endpoint_slice::Service, node_lifecycle::Node, run::Queue};
 
 /// The most addresses that a Gateway's status may have.
 pub const ADDRESSES_MAX: usize = 16;
@@ -31,6 +37,9 @@ struct Reads {
 
 pub struct Index {
     pub queue: Queue,
+    /// Held from a compilation's first ownership decision until its holdings are recorded.
+    pub planning: Mutex<()>,
+    holdings: Mutex<Holdings>,
     reads: Mutex<Reads>,
     claims: Mutex<HashMap<String, BTreeSet<Source>>>,
     /// The number of ready nodes, by port and address.
@@ -39,7 +48,14 @@ pub struct Index {
 
 impl Index {
     pub fn new(queue: Queue) -> Self {
-        Self { queue, reads: Mutex::default(), claims: Mutex::default(), served: Mutex::default() }
+        Self {
+            queue,
+            planning: Mutex::default(),
+            holdings: Mutex::default(),
+            reads: Mutex::default(),
+            claims: Mutex::default(),
+            served: Mutex::default(),
+        }
     }
 
     /// Makes changes of `input` enqueue `reader`. Call it before the read, so that no change is missed.
@@ -67,6 +83,13 @@ impl Index {
         self.readers(&key(kind, namespace, name)).into_iter().for_each(|reader| self.queue.add(reader));
     }
 
+    pub fn replace_service(&self, key: &ObjectKey, old: Option<&Service>, new: Option<&Service>) {
+        self.changed("Service", &key.namespace, &key.name);
+        for port in old.into_iter().chain(new).flat_map(|service| &service.spec.ports).filter(|port| port.node_port != 0) {
+            self.changed("nodePort", "", &port.node_port.to_string());
+        }
+    }
+
     /// Enqueues the Gateways, which count their routes. The delay collects changes, because counting reads every route.
     pub fn routes_changed(&self) {
         self.readers(&key("routes", "", ""))
@@ -79,7 +102,50 @@ impl Index {
         self.claims.lock().get(claim)?.first().cloned()
     }
 
+    pub fn has_published(&self, claim: &str, source: &Source) -> bool {
+        self.claims.lock().get(claim).is_some_and(|sources| sources.contains(source))
+    }
+
+    /// An inferred holding counts only if its namespace wins one of its conflicts, and so was being served.
+    fn counts(&self, holder: &Holder) -> bool {
+        let wins = |key: &String| self.holder(key).is_some_and(|winner| winner.namespace == holder.source.namespace);
+        holder.inferred_from.as_ref().is_none_or(|keys| keys.is_empty() || keys.iter().any(wins))
+    }
+
+    pub fn holders(&self, claim: &Claim) -> Vec<Arc<Holder>> {
+        let mut holders: Vec<_> = self.holdings.lock().of_claim(claim).cloned().collect();
+        holders.retain(|holder| self.counts(holder));
+        holders
+    }
+
+    pub fn held(&self, object: &ObjectKey, claim: &Claim) -> Option<Arc<Holder>> {
+        let holder = self.holdings.lock().get(object, claim).cloned();
+        holder.filter(|holder| self.counts(holder))
+    }
+
+    pub fn held_by(&self, object: &ObjectKey) -> Holders {
+        let mut holders = self.holdings.lock().of_object(object);
+        holders.retain(|_, holder| self.counts(holder));
+        holders
+    }
+
+    /// See [`Holdings::set_releases`].
+    pub fn set_releases(&self, object: &ObjectKey, claims: Vec<Claim>, now: Timestamp) -> BTreeMap<Claim, Timestamp> {
+        self.holdings.lock().set_releases(object, claims, now)
+    }
+
+    pub fn replace_holdings(&self, object: &ObjectKey, stage: Stage, holders: Holders) {
+        let changes = self.holdings.lock().replace(object, stage, holders);
+        changes.claims.iter().for_each(|claim| self.changed("holders", "", &name_of(claim)));
+        if changes.has_object_changed {
+            self.changed("holdings", &object.namespace, &object.name);
+        }
+    }
+
     pub fn replace_shard(&self, old: Option<&Stored>, new: Option<&Stored>) {
+        if let Some(shard) = new.or(old) {
+            self.replace_holdings(&shard.owner(), Stage::Published, new.map(|new| new.holders.clone()).unwrap_or_default());
+        }
         let mut claims = self.claims.lock();
         for claim in old.into_iter().chain(new).flat_map(|shard| &shard.claims) {
             let holders = claims.entry(claim.clone()).or_default();

@@ -4,7 +4,9 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use kontiki_api::records;
-use kontiki_routes::{Action, Certificate, Forward, HTTP_PORT, HTTPS_PORT, Host, Listener, Path, Redirect, Rewrite, Route};
+use kontiki_routes::{
+    Action, Certificate, Claim, Forward, HTTP_PORT, HTTPS_PORT, Host, Listener, Path, Redirect, Rewrite, Route,
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -26,7 +28,9 @@ pub fn compile(view: &View<'_>, ingress: &Object<Ingress>) -> Plan {
         let annotations = Annotations::parse(&ingress.metadata.annotations);
         let result =
             Compiler { view, plan: &mut plan, annotations, listed: Vec::new(), certified: Vec::new() }.run(&ingress.spec);
-        plan.check(result);
+        if plan.check(result).is_some() {
+            hold_ports(view, &mut plan, !ingress.spec.tls.is_empty());
+        }
     }
     let entry =
         |address: String| if address.parse::<IpAddr>().is_ok() { json!({"ip": address}) } else { json!({"hostname": address}) };
@@ -39,6 +43,18 @@ pub fn compile(view: &View<'_>, ingress: &Object<Ingress>) -> Plan {
         plan.status = json!({"loadBalancer": {"ingress": null}});
     }
     plan
+}
+
+fn hold_ports(view: &View<'_>, plan: &mut Plan, has_tls: bool) {
+    if plan.shard.routes.is_empty() && !plan.refused.is_empty() {
+        plan.shard.listeners.clear();
+    }
+    let ports: Vec<_> = plan.shard.listeners.iter().map(|listener| Claim::Port(listener.port)).collect();
+    let acquired = plan.acquire(view, &ports, None);
+    plan.check(acquired);
+    if has_tls {
+        plan.keep(view, &Claim::Port(HTTPS_PORT), None);
+    }
 }
 
 /// Fails if no controller at all is responsible for the Ingress.
@@ -122,9 +138,24 @@ impl Compiler<'_> {
         hosts.iter().try_for_each(|host| self.add(host, Path::Fallback, action.clone(), true))
     }
 
-    fn add_certificate(&mut self, secret: &str, hosts: Vec<Host>) -> Result<(), Problem> {
+    /// Returns whether the Ingress may use the claim, and warns if not.
+    fn acquire(&mut self, claim: Claim) -> bool {
+        let acquired = self.plan.acquire(self.view, &[claim], None);
+        self.plan.check(acquired).is_some()
+    }
+
+    fn add_certificate(&mut self, secret: &str, mut hosts: Vec<Host>) -> Result<(), Problem> {
         self.plan.reserve(&hosts)?;
         self.listed.extend_from_slice(&hosts);
+        let names_rule_host = hosts.iter().any(|host| matches!(host, Host::Exact(_)));
+        hosts.retain(|host| match Claim::of_certificate(HTTPS_PORT, host) {
+            // A copy of another namespace's wildcard certificate serves the Ingress's own hosts, which is no conflict.
+            claim @ Claim::WildcardCertificate(_) if names_rule_host => self.plan.acquire(self.view, &[claim], None).is_ok(),
+            claim => self.acquire(claim),
+        });
+        if hosts.is_empty() {
+            return Ok(());
+        }
         let pair = match secret {
             "" => Err(("InvalidCertificateRef", "an entry of spec.tls has no secretName".to_owned())),
             name => self.view.key_pair(&self.plan.metadata.namespace, name),
@@ -151,12 +182,18 @@ impl Compiler<'_> {
     fn add(&mut self, host: &Host, path: Path, action: Action, may_redirect: bool) -> Result<(), Problem> {
         let route = Route { path, action, allowed_sources: self.annotations.allowed_sources.clone(), ..Route::default() };
         let narrower = self.listed.iter().filter(|listed| covers(host, listed));
-        for name in narrower.chain([host]).collect::<BTreeSet<_>>() {
+        let names: BTreeSet<_> = narrower.chain([host]).cloned().collect();
+        for name in &names {
+            if !self.acquire(Claim::of_route(HTTP_PORT, name)) {
+                continue;
+            }
             let mut has_tls = self.listed.contains(name);
             match self.view.certificate_owner(HTTPS_PORT, name, &self.plan.shard.source, &self.certified) {
                 Some(owner) if owner.namespace == self.plan.metadata.namespace => {
                     has_tls = true;
-                    self.plan.add_route(self.view, Route { port: HTTPS_PORT, host: name.clone(), ..route.clone() })?;
+                    if self.acquire(Claim::of_route(HTTPS_PORT, name)) {
+                        self.plan.add_route(self.view, Route { port: HTTPS_PORT, host: name.clone(), ..route.clone() })?;
+                    }
                 }
                 Some(owner) if has_tls => {
                     self.plan.warnings.insert(("Conflict", foreign_certificate(name, &owner)));

@@ -2,15 +2,19 @@
 //! [routing table](kontiki_routes), publishes it, and writes the object's status and events.
 //!
 //! Compilation (`ingresses`, `gateways`, `routes`) does no IO. It reads caches through a `View`, which records its inputs,
-//! and returns a `Plan`. Secrets are watched only once an object needs a certificate. A disabled controller serves no class, and
+//! and returns a `Plan`. A shard also records the hosts and ports that its object holds (`ownership`).
+//!
+//! Secrets are watched only once an object needs a certificate. A disabled controller serves no class, and
 //! so withdraws what it has published.
 
 mod annotations;
 mod foreign;
 mod gateways;
+mod holdings;
 mod index;
 mod ingresses;
 mod objects;
+mod ownership;
 mod patterns;
 mod plan;
 mod routes;
@@ -40,7 +44,7 @@ use kontiki_client::{
     events::{EventType, ObjectReference},
     reflector::{Change, ObjectKey, Reflector, ReflectorOptions},
 };
-use kontiki_routes::{FIELD_SELECTOR, RECORD_KIND};
+use kontiki_routes::{FIELD_SELECTOR, RECORD_KIND, Source};
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -48,6 +52,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     index::Index,
+    ownership::RELEASE_DELAY,
     plan::Plan,
     secret::Secret,
     shard::Stored,
@@ -89,7 +94,7 @@ struct Controller {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let index = Arc::new(Index::new(run::queue("ingress")));
     let [services, namespaces, nodes] = [&index; 3].map(Arc::clone);
-    context.services.on_change(move |change| services.changed("Service", &change.key.namespace, &change.key.name));
+    context.services.on_change(move |change| services.replace_service(&change.key, change.old.as_deref(), change.new.as_deref()));
     context.namespaces.on_change(move |change| namespaces.changed("Namespace", "", &change.key.name));
     context.nodes.on_change(move |change| nodes.replace_node(change.old.as_deref(), change.new.as_deref()));
     let watches = Watches { client: context.client().clone(), index, cancel: cancel.clone() };
@@ -155,6 +160,21 @@ fn compile(view: &View<'_>, api: Option<&GatewayCaches>) -> Option<Plan> {
     })
 }
 
+/// Compiles the view's reader and records its holdings. Also returns whether the object exists.
+fn plan(view: &View<'_>, api: Option<&GatewayCaches>) -> (Plan, bool) {
+    let _planning = view.index.planning.lock();
+    let compiled = compile(view, api);
+    let exists = compiled.is_some();
+    let mut plan = compiled.unwrap_or_else(|| {
+        let (kind, name) = view.reader.name.split_once('/').unwrap_or_default();
+        let namespace = view.reader.namespace.clone();
+        Plan::of_deleted(Source { created: 0, namespace, name: name.to_owned(), kind: kind.to_owned() })
+    });
+    plan.warnings.extend(view.stale_certificate.take());
+    plan.record_holdings(view);
+    (plan, exists)
+}
+
 async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
     let Controller { context, index, caches, .. } = &*controller;
     let (kind, name) = key.name.split_once('/').unwrap_or_default();
@@ -170,7 +190,7 @@ async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
     let resource = built_in.or_else(|| api.as_ref()?.resources.iter().copied().find(|resource| resource.kind == kind));
     let record = shard::digest(&key.to_string());
     let stored = controller.shards.get(NAMESPACE, &records::secret_name(RECORD_KIND, &record));
-    let plan = {
+    let (plan, exists) = {
         let (is_enabled, is_published) = (context.options.ingress, stored.is_some());
         let view = View {
             reader: &key,
@@ -182,23 +202,23 @@ async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
             needs_secrets: Cell::new(false),
             stale_certificate: Cell::default(),
         };
-        let mut plan = compile(&view, api.as_deref());
-        if let Some(plan) = &mut plan {
-            plan.warnings.extend(view.stale_certificate.take());
-        }
+        let planned = plan(&view, api.as_deref());
         if view.needs_secrets.get() {
             controller.needs_secrets.notify_one();
             return Ok(None);
         }
-        plan
+        planned
     };
-    match (plan, resource) {
-        (Some(plan), Some(resource)) => controller.apply(&key, resource, plan, &record, stored.as_deref()).await,
+    if plan.is_releasing {
+        index.queue.add_after(key.clone(), RELEASE_DELAY);
+    }
+    match resource {
+        Some(resource) if exists => controller.apply(&key, resource, plan, &record, stored.as_deref()).await,
         _ if kind.ends_with("Class") && name == CLASS => controller.create_class(resource).await.map(|()| None),
         _ => {
             index.untrack(&key);
             controller.warnings.lock().remove(&key);
-            controller.publish(&Plan::default(), &record, stored.as_deref()).await.map(|()| None)
+            controller.publish(&plan, &record, stored.as_deref()).await.map(|()| None)
         }
     }
 }
@@ -244,7 +264,7 @@ impl Controller {
     /// Creates, updates or deletes the plan's shard.
     async fn publish(&self, plan: &Plan, record: &str, stored: Option<&Stored>) -> Result<(), Error> {
         let (client, name) = (self.context.client(), records::secret_name(RECORD_KIND, record));
-        if plan.is_empty() {
+        if !plan.has_shard() {
             let Some(stored) = stored else { return Ok(()) };
             let options = only_version(&stored.uid, &stored.resource_version);
             return ignore_not_found(client.delete(SECRETS, NAMESPACE, &name, &options).await);

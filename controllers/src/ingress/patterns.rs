@@ -4,10 +4,12 @@ use kontiki_routes::{Host, Path, REGEX_SIZE_LIMIT};
 
 /// Parses a host name. `wildcard` is the API's meaning of `*.`.
 pub fn host(name: &str, wildcard: fn(String) -> Host) -> Host {
+    // Gateway API's names are validated only by its CRDs, if at all.
+    let name = name.trim_end_matches('.').to_ascii_lowercase();
     match name.strip_prefix("*.") {
         Some(domain) => wildcard(domain.to_owned()),
         None if name.is_empty() => Host::Any,
-        None => Host::Exact(name.to_owned()),
+        None => Host::Exact(name),
     }
 }
 

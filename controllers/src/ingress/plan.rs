@@ -1,13 +1,14 @@
 //! The result of compiling one object: its shard, its status and its warnings.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_routes::{Certificate, Host, Path, Route, Shard, Source};
+use kontiki_routes::{Certificate, Claim, Holding, Host, Path, Route, Shard, Source};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
     objects::{Object, source},
+    ownership::SHARE_ANNOTATION,
     patterns::display,
     shard::{certificate_claim, match_claim, name_claim},
     view::{Problem, View},
@@ -25,12 +26,22 @@ pub struct Plan {
     /// A merge patch; null leaves the status alone.
     pub status: Value,
     pub warnings: BTreeSet<Problem>,
+    pub holdings: BTreeMap<Claim, Holding>,
+    /// The claims that belong to other namespaces.
+    pub refused: BTreeSet<Claim>,
+    /// The namespaces in the object's [`SHARE_ANNOTATION`].
+    pub shared_with: Vec<String>,
+    /// Whether a holding ends after the release delay.
+    pub is_releasing: bool,
+    pub is_oversized: bool,
     bytes: usize,
 }
 
 impl Plan {
     pub fn new<S: Default>(kind: &str, object: &Object<S>) -> Self {
+        let shared_with = object.metadata.annotation(SHARE_ANNOTATION).split(',').map(str::trim);
         Self {
+            shared_with: shared_with.filter(|name| !name.is_empty()).map(str::to_owned).collect(),
             metadata: object.metadata.identity(),
             shard: Shard { source: source(kind, &object.metadata), ..Shard::default() },
             old_status: object.status.clone(),
@@ -38,6 +49,17 @@ impl Plan {
         }
     }
 
+    /// The plan of an object that does not exist.
+    pub fn of_deleted(source: Source) -> Self {
+        Self { shard: Shard { source, ..Shard::default() }, ..Self::default() }
+    }
+
+    /// Whether the shard must be stored: it serves or holds something.
+    pub fn has_shard(&self) -> bool {
+        !self.is_empty() || !self.holdings.is_empty()
+    }
+
+    /// Whether the object is not served.
     pub fn is_empty(&self) -> bool {
         self.shard.listeners.is_empty() && self.shard.routes.is_empty()
     }
@@ -47,45 +69,55 @@ impl Plan {
         result.map_err(|problem| self.warnings.insert(problem)).ok()
     }
 
+    pub fn count_bytes(&mut self, item: &impl Serialize) {
+        self.bytes += serde_json::to_vec(item).map_or(0, |json| json.len());
+    }
+
     /// Fails and empties the shard if it becomes too large.
     pub fn reserve(&mut self, item: &impl Serialize) -> Result<(), Problem> {
-        self.bytes += serde_json::to_vec(item).map_or(0, |json| json.len());
+        self.count_bytes(item);
         if self.bytes <= BYTES_MAX {
             return Ok(());
         }
+        self.is_oversized = true;
         self.shard = Shard { source: self.shard.source.clone(), ..Shard::default() };
         Err(("TooLarge", "not served: its routes and certificates exceed 1 MB; split it into several objects".to_owned()))
     }
 
-    /// A route that loses a conflict is added too, so that it takes over without a gap.
+    /// A route that loses to an older one is added too, so that it takes over without a gap. The caller has acquired its host.
     pub fn add_route(&mut self, view: &View<'_>, route: Route) -> Result<(), Problem> {
         self.reserve(&route)?;
-        if let Some(older) =
-            view.holder(&match_claim(&route)).filter(|holder| *holder < self.shard.source && !route.is_boundary())
-        {
+        let winner = view.winner(&match_claim(&route), &self.shard.source);
+        if winner != self.shard.source && !route.is_boundary() {
             let path = match &route.path {
                 Path::Exact(path) | Path::Prefix(path) | Path::Regex { pattern: path, .. } => path.as_str(),
                 Path::Fallback => " (default backend)",
             };
-            self.warnings.insert(("Conflict", format!("the older {} serves {}{path}", describe(&older), display(&route.host))));
+            self.warnings.insert(("Conflict", format!("{} serves {}{path}", describe(&winner), display(&route.host))));
+            // The data plane would prefer the older object.
+            if winner > self.shard.source {
+                return Ok(());
+            }
         }
         self.shard.routes.push(route);
         Ok(())
     }
 
     /// Also adds boundaries, without which another namespace's wildcard routes would be served under this certificate.
-    pub fn add_certificate(&mut self, view: &View<'_>, certificate: Certificate) -> Result<(), Problem> {
+    pub fn add_certificate(&mut self, view: &View<'_>, mut certificate: Certificate) -> Result<(), Problem> {
         self.reserve(&certificate)?;
-        for host in &certificate.hosts {
-            self.add_route(view, Route::boundary(certificate.port, host.clone()))?;
-            if let Some(older) = view.holder(&name_claim(certificate.port, host)).filter(|holder| *holder < self.shard.source)
-                && view.holder(&certificate_claim(&certificate, host)).as_ref() != Some(&older)
-            {
-                let message = format!("the older {} provides the certificate for {}", describe(&older), display(host));
+        for host in std::mem::take(&mut certificate.hosts) {
+            let winner = view.winner(&name_claim(certificate.port, &host), &self.shard.source);
+            if winner != self.shard.source && view.holder(&certificate_claim(&certificate, &host)).as_ref() != Some(&winner) {
+                let message = format!("{} provides the certificate for {}", describe(&winner), display(&host));
                 self.warnings.insert(("Conflict", message));
             }
+            if winner <= self.shard.source {
+                self.add_route(view, Route::boundary(certificate.port, host.clone()))?;
+                certificate.hosts.push(host);
+            }
         }
-        self.shard.certificates.push(certificate);
+        self.shard.certificates.extend((!certificate.hosts.is_empty()).then_some(certificate));
         Ok(())
     }
 

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use kontiki_routes::{self as table, Action, Host};
+use kontiki_routes::{self as table, Action, Claim, Host};
 use serde_json::{Value, json};
 
 use super::{
     CONTROLLER, foreign,
     gateways::{ListenerState, attach, parent_gateway},
     objects::{Gateway, Listener, Object, Route, source},
-    patterns::covers,
+    ownership::Attachment,
+    patterns::{self, covers},
     plan::{Plan, foreign_certificate, unless},
     rules::Rules,
     view::{GatewayCaches, Problem, View},
@@ -20,17 +21,36 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
     let (mut parents, mut targets) = (Vec::new(), BTreeSet::new());
     for parent in &route.spec.parent_refs {
         let Some((namespace, name)) = parent_gateway(route, parent) else { continue };
-        let Some(gateway) = view.get(&api.gateways, "Gateway", namespace, name) else { continue };
-        let class = view.get(&api.classes, "GatewayClass", "", &gateway.spec.gateway_class_name);
-        if class.is_some_and(|class| view.serves(&class.spec)) {
-            let attached = attach(view, &gateway, kind, route, parent);
-            for (listener, host) in attached.iter().flatten() {
-                if plan.check(serves(view, api, &gateway, listener, host)) == Some(true) {
-                    targets.insert((listener.port, host.clone()));
-                }
-            }
-            parents.push((parent, attached.err()));
+        let gateway = view.get(&api.gateways, "Gateway", namespace, name);
+        let class =
+            gateway.as_ref().and_then(|gateway| view.get(&api.classes, "GatewayClass", "", &gateway.spec.gateway_class_name));
+        let Some((gateway, class)) = gateway.zip(class) else {
+            keep_named_hosts(view, &mut plan, route);
+            continue;
+        };
+        if !view.serves(&class.spec) {
+            continue;
         }
+        let attached = attach(view, &gateway, kind, route, parent);
+        let mut refusals = Vec::new();
+        for (listener, host) in attached.iter().flatten() {
+            let claim = Claim::of_route(listener.port, host);
+            let attachment = Attachment { namespace, claim: Claim::of_route(listener.port, &listener.host()) };
+            if plan.check(serves(view, api, &gateway, listener, host)) != Some(true) {
+                plan.keep(view, &claim, Some(&attachment));
+                continue;
+            }
+            match plan.acquire(view, &[claim], Some(&attachment)) {
+                Ok(()) => targets.extend([(listener.port, host.clone())]),
+                Err(problem) => refusals.push(problem),
+            }
+        }
+        plan.warnings.extend(refusals.iter().cloned());
+        let rejection = match attached {
+            Ok(attached) if refusals.len() == attached.len() => refusals.pop(),
+            attached => attached.err(),
+        };
+        parents.push((parent, rejection));
     }
     let mut rules =
         Rules::compile(view, api, &plan.shard.source, if parents.is_empty() { &[] } else { route.spec.rules.as_slice() });
@@ -69,7 +89,18 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
     plan
 }
 
-/// Whether requests for `host` reach this listener: it is valid, the most specific one, and presents its namespace's certificate.
+/// A route keeps the hosts that it owns while its Gateway is missing, because another namespace may control the Gateway.
+fn keep_named_hosts(view: &View<'_>, plan: &mut Plan, route: &Object<Route>) {
+    let names: Vec<_> = route.spec.hostnames.iter().map(|name| patterns::host(name, Host::Subdomains)).collect();
+    for claim in view.index.held_by(view.reader).into_keys() {
+        let is_named = names.is_empty() || matches!(&claim, Claim::Host(host) if names.iter().any(|name| covers(name, host)));
+        if is_named {
+            plan.keep(view, &claim, None);
+        }
+    }
+}
+
+/// Whether requests for `host` reach this listener: it is served, the most specific one, and presents its namespace's certificate.
 fn serves(
     view: &View<'_>,
     api: &GatewayCaches,
@@ -83,6 +114,9 @@ fn serves(
         return Ok(false);
     }
     let own = source("Gateway", &gateway.metadata);
+    if !view.is_held_by(&own, &listener.claims()) {
+        return Ok(false);
+    }
     match listener.has_tls().then(|| view.certificate_owner(listener.port, host, &own, &[listener.host()])).flatten() {
         Some(owner) if owner.namespace != own.namespace => Err(("Conflict", foreign_certificate(host, &owner))),
         _ => Ok(true),

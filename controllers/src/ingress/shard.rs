@@ -1,16 +1,21 @@
 //! A shard's stored form, and its claims: strings that are equal when two shards compete for the same thing.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use kontiki_api::{
     object::{meta, text},
     records,
 };
 use kontiki_client::reflector::ObjectKey;
-use kontiki_routes::{Certificate, Host, Listener, RECORD_KIND, Route, Shard, Source};
+use kontiki_routes::{Certificate, Claim, Holding, Host, Listener, RECORD_KIND, Role, Route, Shard, Source};
 use serde::Deserialize;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
+
+use super::holdings::{Holder, Holders};
 
 /// A published shard, without its contents.
 #[derive(Deserialize)]
@@ -20,6 +25,7 @@ pub struct Stored {
     pub resource_version: String,
     pub source: Source,
     pub claims: BTreeSet<String>,
+    pub holders: Holders,
     digest: String,
 }
 
@@ -36,11 +42,42 @@ impl From<Value> for Stored {
         Self {
             uid: meta::uid(&secret).to_owned(),
             resource_version: meta::resource_version(&secret).to_owned(),
+            holders: holders(&shard),
             source: shard.source,
             claims,
             digest: digest(text(&secret, "/data/record")),
         }
     }
+}
+
+fn holders(shard: &Shard) -> Holders {
+    let entry = |holding: Holding, inferred_from| {
+        (holding.claim.clone(), Arc::new(Holder { source: shard.source.clone(), holding, inferred_from }))
+    };
+    if let Some(holdings) = &shard.holdings {
+        return holdings.iter().map(|holding| entry(holding.clone(), None)).collect();
+    }
+    let owned = |claim| Holding { claim, role: Role::Owner, shared_with: BTreeSet::new(), fallbacks: BTreeSet::new() };
+    inferred_claims(shard).into_iter().map(|(claim, keys)| entry(owned(claim), Some(keys))).collect()
+}
+
+/// What a shard without holdings uses, each with its conflict keys. All namespaces that are served with a name become its owners.
+fn inferred_claims(shard: &Shard) -> BTreeMap<Claim, Vec<String>> {
+    let mut claims: BTreeMap<_, Vec<_>> =
+        shard.listeners.iter().map(|listener| (Claim::Port(listener.port), Vec::new())).collect();
+    for route in &shard.routes {
+        if !route.is_boundary() {
+            claims.entry(Claim::of_route(route.port, &route.host)).or_default().push(match_claim(route));
+        } else if shard.source.kind == "Gateway" && route.host != Host::Any {
+            claims.entry(Claim::Host(route.host.clone())).or_default();
+        }
+    }
+    for certificate in &shard.certificates {
+        for host in &certificate.hosts {
+            claims.entry(Claim::of_certificate(certificate.port, host)).or_default().push(name_claim(certificate.port, host));
+        }
+    }
+    claims
 }
 
 impl Stored {

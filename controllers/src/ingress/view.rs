@@ -80,12 +80,20 @@ impl View<'_> {
         self.index.holder(claim)
     }
 
+    /// The object that has `claim` if `own` publishes it too. Age never displaces another namespace that has published it first.
+    pub fn winner(&self, claim: &str, own: &Source) -> Source {
+        let is_first = |holder: &Source| holder.namespace != own.namespace && !self.index.has_published(claim, own);
+        self.holder(claim).filter(|holder| holder < own || is_first(holder)).unwrap_or_else(|| own.clone())
+    }
+
     /// The object whose certificate is presented for `host`, given that `own` has certificates for `own_hosts`.
     pub fn certificate_owner(&self, port: u16, host: &Host, own: &Source, own_hosts: &[Host]) -> Option<Source> {
         let candidates = patterns::covering(host).into_iter().filter_map(|pattern| {
-            let holder = self.holder(&name_claim(port, &pattern));
-            let oldest = holder.into_iter().chain(own_hosts.contains(&pattern).then(|| own.clone())).min()?;
-            Some((pattern.precedence(), oldest))
+            let claim = name_claim(port, &pattern);
+            let source = if own_hosts.contains(&pattern) { self.winner(&claim, own) } else { self.holder(&claim)? };
+            let is_foreign = source.namespace != own.namespace;
+            let applies = !is_foreign || pattern.precedence() == host.precedence() || self.admits(host, &source.namespace);
+            applies.then_some((pattern.precedence(), source))
         });
         candidates.min().map(|(_, owner)| owner)
     }

@@ -16,10 +16,17 @@
 //! Of the routes that match a request's port, host, path, method, headers and query, the one with the least
 //! [`Route::precedence`] handles it. If there is none, the response is 404. Of the certificates that match a connection's port and
 //! server name, the one with the least `(Host::precedence, Source)` is presented. The controller has already checked all grants.
+//!
+//! If the most specific [`Claim::Host`] for a name belongs to one namespace, less specific routes and certificates of another match
+//! that name only if a holding [admits](Holding::admits) them.
 
-use std::cmp::Reverse;
+mod ownership;
+
+use std::{cmp::Reverse, collections::BTreeSet};
 
 use serde::{Deserialize, Serialize};
+
+pub use self::ownership::{Claim, Holding, Role};
 
 pub const RECORD_KIND: &str = "routes";
 pub const SECRET_TYPE: &str = "kontiki.io/routes";
@@ -46,9 +53,28 @@ pub struct Shard {
     pub listeners: Vec<Listener>,
     pub certificates: Vec<Certificate>,
     pub routes: Vec<Route>,
+    /// `None` in a shard that version 0.3 wrote. A shard may consist of holdings alone.
+    pub holdings: Option<Vec<Holding>>,
 }
 
-/// The object that a shard was compiled from. The lesser one is older, and wins a conflict.
+impl Shard {
+    /// The ports that the object is served on, or keeps while it cannot be served.
+    #[must_use]
+    pub fn ports(&self) -> BTreeSet<u16> {
+        let held = self.holdings.iter().flatten().filter_map(|holding| match holding.claim {
+            Claim::Port(port) => Some(port),
+            _ => None,
+        });
+        self.listeners
+            .iter()
+            .map(|listener| listener.port)
+            .chain(self.routes.iter().map(|route| route.port))
+            .chain(held)
+            .collect()
+    }
+}
+
+/// The object that a shard was compiled from. Among objects that may use a host, the lesser one is older and wins a conflict.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Source {
     /// Creation time in Unix seconds.

@@ -39,8 +39,7 @@ async fn dispatch(request: Request<Incoming>, client: &Arc<Client>) -> Result<Re
     let authority = headers::authority(&head).ok_or(StatusCode::BAD_REQUEST)?;
     let route = {
         let path = path::normalize(head.uri.path()).ok_or(StatusCode::BAD_REQUEST)?;
-        let host = authority.host().trim_end_matches('.').to_ascii_lowercase();
-        client.port.table.route(client.port.number, &host, &path, &head).ok_or(StatusCode::NOT_FOUND)?
+        client.port.table.route(client.port.number, authority.host(), &path, &head).ok_or(StatusCode::NOT_FOUND)?
     };
     if !route.allows(client.address) {
         return Err(StatusCode::FORBIDDEN);

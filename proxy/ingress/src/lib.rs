@@ -31,6 +31,8 @@ use nix::{
     unistd::{Gid, Uid, setgid, setgroups, setuid},
 };
 
+pub use self::table::Table;
+
 /// The user `nobody` and its group.
 const NOBODY: u32 = 65534;
 

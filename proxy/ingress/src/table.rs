@@ -1,10 +1,10 @@
 //! The routing table, indexed by host. An update compiles only the shards that have changed, and switches to them atomically.
 
-use std::{iter::once, sync::Arc};
+use std::{collections::BTreeSet, iter::once, sync::Arc};
 
 use ahash::HashMap;
 use http::request::Parts;
-use kontiki_routes::{Host, ServicePort, Source};
+use kontiki_routes::{Claim, HTTP_PORT, HTTPS_PORT, Holding, Host, ServicePort, Source};
 use parking_lot::{Mutex, RwLock};
 use rustls::sign::CertifiedKey;
 
@@ -23,11 +23,22 @@ struct Index {
     shards: HashMap<String, Shard>,
     routes: ByHost<Route>,
     certificates: ByHost<Certificate>,
+    holders: ByHost<Holder>,
 }
 
 struct Shard {
     routes: Vec<Arc<Route>>,
     certificates: Vec<Arc<Certificate>>,
+    holders: Vec<Arc<Holder>>,
+}
+
+/// An object's holding of a host.
+struct Holder {
+    source: Arc<Source>,
+    host: Host,
+    holding: Holding,
+    /// The ports that all namespaces share, and those of the object.
+    ports: Arc<BTreeSet<u16>>,
 }
 
 struct Certificate {
@@ -38,12 +49,21 @@ struct Certificate {
 }
 
 impl Table {
+    /// `host` is the request's, without a port. `path` is normalized.
     pub fn route(&self, port: u16, host: &str, path: &str, request: &Parts) -> Option<Arc<Route>> {
-        self.index.read().routes.find(host, |route| route.matches(port, host, path, request))
+        let host = &canonical(host);
+        let index = self.index.read();
+        index.routes.find(host, |route| {
+            route.matches(port, host, path, request) && index.admits(port, host, &route.spec.host, &route.source)
+        })
     }
 
     pub fn certificate(&self, port: u16, name: &str) -> Option<Arc<CertifiedKey>> {
-        let found = self.index.read().certificates.find(name, |one| one.port == port && one.host.matches(name))?;
+        let name = &canonical(name);
+        let index = self.index.read();
+        let applies =
+            |one: &Certificate| one.port == port && one.host.matches(name) && index.admits(port, name, &one.host, &one.source);
+        let found = index.certificates.find(name, applies)?;
         Some(Arc::clone(&found.key))
     }
 
@@ -78,8 +98,19 @@ impl Table {
     }
 }
 
+/// No other spelling of a name may evade its owner.
+fn canonical(name: &str) -> String {
+    name.trim_end_matches('.').to_ascii_lowercase()
+}
+
 fn compile(shard: kontiki_routes::Shard, services: &mut Services) -> Shard {
+    let ports = Arc::new(shard.ports().into_iter().chain([HTTP_PORT, HTTPS_PORT]).collect());
     let source = Arc::new(shard.source);
+    let holder = |holding: Holding| {
+        let Claim::Host(host) = holding.claim.clone() else { return None };
+        Some(Arc::new(Holder { source: Arc::clone(&source), host, holding, ports: Arc::clone(&ports) }))
+    };
+    let holders = shard.holdings.into_iter().flatten().filter_map(holder).collect();
     let (mut routes, mut certificates) = (Vec::with_capacity(shard.routes.len()), Vec::new());
     for spec in shard.routes {
         routes
@@ -98,16 +129,34 @@ fn compile(shard: kontiki_routes::Shard, services: &mut Services) -> Shard {
             }));
         }
     }
-    Shard { routes, certificates }
+    Shard { routes, certificates, holders }
 }
 
 impl Index {
+    /// Whether a route or certificate of `source` for `pattern` may serve `name`, which another namespace may own.
+    fn admits(&self, port: u16, name: &str, pattern: &Host, source: &Source) -> bool {
+        if matches!(pattern, Host::Exact(_)) {
+            return true;
+        }
+        let applies = |holder: &Holder| holder.host.matches(name) && holder.ports.contains(&port);
+        let Some(nearest) = self.holders.find(name, applies) else { return true };
+        let consents = |holder: &Holder| {
+            applies(holder)
+                && holder.host.precedence() == nearest.host.precedence()
+                && (holder.source.namespace == source.namespace || holder.holding.admits(&source.namespace))
+        };
+        pattern.precedence() <= nearest.host.precedence() || self.holders.find(name, consents).is_some()
+    }
+
     fn insert(&mut self, name: &str, shard: Shard) {
         for new in &shard.routes {
             self.routes.insert(&new.spec.host, new, |old| old.spec.precedence(&old.source) <= new.spec.precedence(&new.source));
         }
         for new in &shard.certificates {
             self.certificates.insert(&new.host, new, |old| old.source <= new.source);
+        }
+        for new in &shard.holders {
+            self.holders.insert(&new.host, new, |_| true);
         }
         self.shards.insert(name.to_owned(), shard);
     }
@@ -116,6 +165,7 @@ impl Index {
         let Some(shard) = self.shards.remove(name) else { return };
         shard.routes.iter().for_each(|route| self.routes.remove(&route.spec.host, route));
         shard.certificates.iter().for_each(|certificate| self.certificates.remove(&certificate.host, certificate));
+        shard.holders.iter().for_each(|holder| self.holders.remove(&holder.host, holder));
     }
 }
 

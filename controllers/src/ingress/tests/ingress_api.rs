@@ -87,9 +87,9 @@ fn released_ingress_keeps_another_controllers_address() {
 }
 
 #[tokio::test]
-async fn older_ingress_wins_and_a_change_enqueues_only_its_readers() {
+async fn older_ingress_of_a_namespace_wins_and_a_change_enqueues_only_its_readers() {
     let others = (0..100).map(|number| ingress(&format!("a/i{number}"), &[format!("h{number} Prefix / one").as_str()]));
-    let table = Table::of(others.chain([ingress("b/old", &["h Prefix / three"]), ingress("a/new", &["h Prefix / two"])]));
+    let table = Table::of(others.chain([ingress("b/old", &["h Prefix / three"]), ingress("b/new", &["h Prefix / three"])]));
     table.check(&["80 h / -> three"]);
     assert_eq!([table.warnings("old"), table.warnings("new")], ["", "Conflict"]);
     let queue = &table.index.queue;
@@ -97,7 +97,10 @@ async fn older_ingress_wins_and_a_change_enqueues_only_its_readers() {
         queue.done(&queue.next().await);
     }
     table.index.changed("Service", "b", "three");
-    assert_eq!(queue.len(), 1);
+    assert_eq!(queue.len(), 2);
+    while !queue.is_empty() {
+        queue.done(&queue.next().await);
+    }
     table.index.replace_shard(Some(&stored(&table.plans["old"])), None);
     assert_eq!(queue.len(), 2);
 }
@@ -111,8 +114,8 @@ fn certificate_serves_only_its_namespace() {
         ingress("a/sibling", &["h.w Prefix /b two"]),
         tls(ingress("b/other", &["h.w Prefix /c three", "*.w Prefix / three"]), "*.w"),
     ]);
-    table.check(&["443 h.w /a -> one", "443 h.w /b -> two", "443 h.w /c -> 404", "80 h.w /c -> three", "443 x.w / -> three"]);
-    assert_eq!(table.warnings("other"), "Conflict Conflict");
+    table.check(&["443 h.w /a -> one", "443 h.w /b -> two", "443 h.w /c -> 404", "443 x.w / -> three"]);
+    assert_eq!(table.warnings("other"), "HostnameConflict");
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! Compiles sets of objects, and checks where the resulting table sends a request.
 #![allow(clippy::unwrap_used)]
 
+mod cluster;
 mod foreign_annotations;
 mod gateway_api;
 mod ingress_api;
+mod ownership;
 
 use std::{cell::Cell, collections::BTreeMap};
 
@@ -16,8 +18,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{
-    CONTROLLER, compile,
+    CONTROLLER,
     index::{Index, key},
+    plan,
     plan::Plan,
     shard::Stored,
     view::{Caches, GatewayCaches, View},
@@ -53,6 +56,25 @@ fn cache<T: DeserializeOwned + Send + Sync + 'static>(objects: &[Value], kind: &
     Reflector::fixed(objects.iter().filter(|one| one["kind"] == kind).map(entry))
 }
 
+fn caches(all: &[Value]) -> (Caches, GatewayCaches) {
+    let caches = Caches {
+        ingresses: cache(all, "Ingress"),
+        classes: cache(all, "IngressClass"),
+        services: cache(all, "Service"),
+        namespaces: cache(all, "Namespace"),
+        secrets: cache(all, "Secret"),
+    };
+    let api = GatewayCaches {
+        resources: Vec::new(),
+        classes: cache(all, "GatewayClass"),
+        gateways: cache(all, "Gateway"),
+        http_routes: cache(all, "HTTPRoute"),
+        grpc_routes: cache(all, "GRPCRoute"),
+        grants: cache(all, "ReferenceGrant"),
+    };
+    (caches, api)
+}
+
 struct Table {
     /// By the object's name.
     plans: BTreeMap<String, Plan>,
@@ -68,21 +90,7 @@ impl Table {
         let dated =
             |(one, second): (Value, i64)| with(one, "metadata.creationTimestamp", json!(Timestamp::from_second(second).unwrap()));
         let all: Vec<_> = services.into_iter().chain([class]).chain(objects).zip(1..).map(dated).collect();
-        let caches = Caches {
-            ingresses: cache(&all, "Ingress"),
-            classes: cache(&all, "IngressClass"),
-            services: cache(&all, "Service"),
-            namespaces: cache(&all, "Namespace"),
-            secrets: cache(&all, "Secret"),
-        };
-        let api = GatewayCaches {
-            resources: Vec::new(),
-            classes: cache(&all, "GatewayClass"),
-            gateways: cache(&all, "Gateway"),
-            http_routes: cache(&all, "HTTPRoute"),
-            grpc_routes: cache(&all, "GRPCRoute"),
-            grants: cache(&all, "ReferenceGrant"),
-        };
+        let (caches, api) = caches(&all);
         let (index, mut plans) = (Index::new(run::queue("ingress_test")), BTreeMap::new());
         index.replace_node(None, Some(&serde_json::from_value::<Node>(node()).unwrap()));
         for one in &all {
@@ -98,7 +106,7 @@ impl Table {
                 needs_secrets,
                 stale_certificate: Cell::default(),
             };
-            if let Some(plan) = compile(&view, Some(&api)) {
+            if let (plan, true) = plan(&view, Some(&api)) {
                 index.replace_shard(None, Some(&stored(&plan)));
                 plans.insert(meta::name(one).to_owned(), plan);
             }
