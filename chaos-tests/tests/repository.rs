@@ -54,8 +54,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("store/judge", "proto"),
     ("apiserver", "duration host proto metrics cel yaml api vpa routes store"),
     ("clients/rust", "host proto api yaml"),
-    // Only its tests use `ingress`.
-    ("controllers", "host duration api vpa routes client metrics ingress"),
+    // Only its tests use `ingress` and `proxy`.
+    ("controllers", "host duration api vpa routes client metrics ingress proxy"),
     ("scheduler", "api client metrics"),
     ("controllers/autoscaler", "api client metrics scheduler yaml"),
     ("proxy", "metrics api routes client ingress"),

@@ -44,6 +44,7 @@ pub mod failover;
 pub mod garbage_collector;
 pub mod ingress;
 pub mod job;
+pub mod load_balancer;
 pub mod namespace;
 pub mod node_ipam;
 pub mod node_lifecycle;

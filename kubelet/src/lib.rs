@@ -45,7 +45,7 @@ use futures::future::BoxFuture;
 use kontiki_client::events::Recorder;
 use tokio_util::sync::CancellationToken;
 
-pub use self::options::{Certificate, Error, Isolate, Options};
+pub use self::options::{AdmitPorts, Certificate, Error, Isolate, Options};
 pub use self::volumes::local::DIRECTORY as LOCAL_VOLUMES;
 use self::{device_plugins::pod_resources, runtime::instrumented::Instrumented};
 

@@ -25,6 +25,9 @@ use crate::{
 /// NetworkPolicies are enforced.
 pub type Isolate = Arc<dyn Fn(&Pod, &[IpAddr]) -> BoxFuture<'static, bool> + Send + Sync>;
 
+/// Called with a pod before its sandbox is created. Waits a bounded time, and fails if one of its host ports has another owner.
+pub type AdmitPorts = Arc<dyn Fn(&Pod) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>;
+
 /// Returns the node's current certificate and key, so that rotation needs no restart.
 pub type Certificate = Arc<dyn Fn() -> Arc<CertifiedKey> + Send + Sync>;
 
@@ -64,6 +67,8 @@ pub struct Options {
     pub cluster_domain: String,
     /// The hook into the node's NetworkPolicy enforcement.
     pub isolate: Isolate,
+    /// The hook into the node's record of port owners.
+    pub admit_ports: AdmitPorts,
     /// Where the kubelet's API listens.
     pub listen: SocketAddr,
     /// The serving certificate of the kubelet's API.

@@ -26,6 +26,10 @@ pub enum Part {
     Detector,
     /// The ingress proxy's process and ports.
     Ingress,
+    /// The file that records the owners of the node's ports.
+    PortLedger,
+    /// The kernel's list of listening sockets.
+    Sockets,
 }
 
 /// The error of each part whose last attempt failed. Clones share the state.

@@ -20,6 +20,7 @@ pub mod ingress;
 pub mod model;
 mod nft;
 pub mod policies;
+pub mod ports;
 mod proxier;
 mod ranges;
 pub mod reserved;
@@ -69,6 +70,8 @@ pub struct Options {
     pub policies: Option<Arc<policies::Policies>>,
     /// The ports that no Service may intercept, and known server addresses, which may be missing from the API.
     pub reserved: reserved::Reserved,
+    /// The owners of the ports on the node's addresses.
+    pub ports: Arc<ports::Ports>,
     /// The addresses of all Nodes.
     pub all_node_addresses: tokio::sync::watch::Receiver<Arc<std::collections::BTreeSet<IpAddr>>>,
     /// The nodes that the failure detector cannot reach.
@@ -112,5 +115,8 @@ async fn all_parts(options: Options, cancel: CancellationToken) {
             None => nft::delete_tables(policies::name).await,
         }
     };
-    tokio::join!(proxier.run(&cancel), policies, names, ingress::run(&options, proxier.caches(), &cancel));
+    let ingress = ingress::Ingress::start(&options, proxier.caches(), &cancel);
+    let sources =
+        ports::Sources { proxier: &proxier, node: proxier.caches().node, table: ingress.table(), served: ingress.served() };
+    tokio::join!(proxier.run(&cancel), policies, names, ingress.run(&cancel), ports::run(&options, sources, &cancel));
 }

@@ -11,6 +11,7 @@ pub struct Meta {
     pub name: String,
     pub deletion_timestamp: Option<String>,
     pub namespace: String,
+    pub uid: String,
     pub labels: BTreeMap<String, String>,
     #[serde(skip_serializing)]
     pub annotations: Annotations,
@@ -22,6 +23,9 @@ pub struct Annotations {
     /// [`kontiki_routes::PORTS_ANNOTATION`] of a Node.
     #[serde(rename = "kontiki.io/ingress-ports")]
     pub ingress_ports: String,
+    /// [`kontiki_routes::CONFLICTS_ANNOTATION`] of a Node.
+    #[serde(rename = "kontiki.io/port-conflicts")]
+    pub port_conflicts: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +40,14 @@ pub struct Service {
 #[serde(default, rename_all = "camelCase")]
 pub struct ServiceStatus {
     pub load_balancer: LoadBalancer,
+    #[serde(deserialize_with = "list")]
+    pub conditions: Vec<Condition>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Condition {
+    pub r#type: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +64,16 @@ pub struct Ingress {
     pub ip: String,
     /// `Proxy` if traffic must go through the load balancer.
     pub ip_mode: String,
+    #[serde(deserialize_with = "list")]
+    pub ports: Vec<PortStatus>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PortStatus {
+    pub protocol: String,
+    pub port: u16,
+    pub error: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +101,8 @@ pub struct ServiceSpec {
     pub internal_traffic_policy: String,
     /// Port for load balancer health checks; 0 for none.
     pub health_check_node_port: u16,
+    /// If set, another implementation than the built-in one provides the load balancer.
+    pub load_balancer_class: Option<String>,
     /// Client CIDRs that may use the load balancer. Empty allows all.
     #[serde(deserialize_with = "list")]
     pub load_balancer_source_ranges: Vec<String>,
@@ -142,6 +166,18 @@ impl Service {
 
     pub fn is_headless(&self) -> bool {
         self.spec.cluster_ip == "None"
+    }
+
+    /// Whether the built-in load balancer manages the Service.
+    pub fn has_node_addresses_condition(&self) -> bool {
+        self.status.conditions.iter().any(|condition| condition.r#type == kontiki_routes::LOAD_BALANCER_CONDITION)
+    }
+
+    /// Whether the load balancer's addresses serve a port. A port that an edit has added waits for the built-in load balancer.
+    pub fn is_granted(&self, port: &ServicePort) -> bool {
+        let Some(first) = self.status.load_balancer.ingress.first() else { return false };
+        let grants = |status: &PortStatus| status.port == port.port && status.protocol == port.protocol && status.error.is_none();
+        !self.has_node_addresses_condition() || first.ports.is_empty() || first.ports.iter().any(grants)
     }
 }
 
@@ -286,6 +322,11 @@ impl Node {
     /// Whether `address` is an `ExternalIP` of the node.
     pub fn has_external_address(&self, address: &str) -> bool {
         self.status.addresses.iter().any(|one| one["type"] == "ExternalIP" && one["address"] == address)
+    }
+
+    pub fn external_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let external = self.status.addresses.iter().filter(|one| one["type"] == "ExternalIP");
+        external.filter_map(|one| one["address"].as_str()?.parse().ok())
     }
 
     /// Whether load balancers may send new traffic to the node.

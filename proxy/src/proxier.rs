@@ -28,7 +28,7 @@ use crate::{
     index::{Index, Key},
     ingress,
     model::{Node, Service, ServicePort, Slice},
-    nft,
+    nft, ports,
     reserved::Reserved,
     rules::{self, NodeContext},
     ruleset::{Fragment, State},
@@ -47,13 +47,18 @@ struct PendingChanges {
     dirty: Mutex<BTreeSet<Key>>,
     notify: Notify,
     ingress: Arc<ingress::Changes>,
+    ports: Arc<ports::Ports>,
     status: Arc<Status>,
 }
 
 impl PendingChanges {
     fn of(&self, keys: impl IntoIterator<Item = Key>) {
         self.status.queued(Timestamp::now());
-        self.dirty.lock().extend(keys.into_iter().inspect(|key| self.ingress.of_service(key)));
+        for key in keys {
+            self.ingress.of_service(&key);
+            self.ports.service_changed(&key);
+            self.dirty.lock().insert(key);
+        }
         self.notify.notify_one();
     }
 }
@@ -81,7 +86,7 @@ pub struct Proxier {
 impl Proxier {
     /// Starts the reflectors, which populate `index`.
     pub fn start(options: &Options, index: Arc<RwLock<Index>>, status: Arc<Status>, cancel: &CancellationToken) -> Self {
-        let changes = Arc::new(PendingChanges { status, ..PendingChanges::default() });
+        let changes = Arc::new(PendingChanges { status, ports: Arc::clone(&options.ports), ..PendingChanges::default() });
         let (all, file) = (ReflectorOptions::default(), |name| options.checkpoints.join(name));
         // The DNS server reads the index too.
         let watches = options.proxies_services || options.serves_dns;
@@ -160,6 +165,20 @@ impl Proxier {
         ingress::Caches { index, changes, slices: self.slices.clone(), node: self.node.clone() }
     }
 
+    pub(crate) async fn services_synced(&self) {
+        self.services.synced().await;
+    }
+
+    pub(crate) fn service(&self, key: &Key) -> Option<Arc<Service>> {
+        self.services.get(&key.0, &key.1)
+    }
+
+    /// Recomputes the rules of Services that have gained or lost a port on the node's addresses.
+    pub(crate) fn ports_changed(&self, keys: Vec<Key>) {
+        self.pending.dirty.lock().extend(keys);
+        self.pending.notify.notify_one();
+    }
+
     fn node_context(&self) -> NodeContext {
         let mut node = self.node.get("", &self.node_name).map(|node| (*node).clone()).unwrap_or_default();
         node.metadata.name.clone_from(&self.node_name);
@@ -173,6 +192,7 @@ impl Proxier {
         NodeContext {
             unreachable: Arc::clone(self.index.read().unreachable()),
             reserved,
+            ports: self.pending.ports.current(),
             node: Arc::new(node),
             node_addresses,
             pod_cidr,

@@ -18,6 +18,10 @@ use crate::{
     detector::Unreachable,
     endpoints::{self, Endpoints, Family, Target},
     model::{Meta, Node, Service, ServicePort, Slice},
+    ports::{
+        self,
+        claims::{Port, Scope},
+    },
     ranges::outermost,
     reserved::Reserved,
     ruleset::{Fragment, Precedence, digest},
@@ -36,11 +40,28 @@ pub struct NodeContext {
     pub loopback_load_balancers: Option<Cidr>,
     /// Ports that no Service may capture.
     pub reserved: Reserved,
+    /// The owners of the ports on the node's addresses.
+    pub ports: ports::Current,
     /// The nodes whose endpoints get no new connections.
     pub unreachable: Arc<Unreachable>,
 }
 
 impl NodeContext {
+    /// Whether the Service's namespace has the port at these addresses of the node.
+    fn is_owner(&self, service: &Service, protocol: &str, port: u16, scope: Scope) -> bool {
+        self.ports.as_ref().is_none_or(|ledger| ledger.is_held_by(&service.metadata.namespace, &Port::new(protocol, port), scope))
+    }
+
+    fn serves_external_ip(&self, service: &Service, port: &ServicePort, address: IpAddr) -> bool {
+        self.ports.as_ref().is_some_and(|ledger| ledger.remote_addresses.contains(&address))
+            || self.is_owner(service, &port.protocol, port.port, Scope::Address(address))
+    }
+
+    fn serves_load_balancer(&self, service: &Service, port: &ServicePort, address: IpAddr) -> bool {
+        let is_own = self.node_addresses.contains(&address) || self.node.external_addresses().any(|own| own == address);
+        service.is_granted(port) && (!is_own || self.is_owner(service, &port.protocol, port.port, Scope::Address(address)))
+    }
+
     fn is_loopback_load_balancer(&self, address: IpAddr) -> bool {
         self.loopback_load_balancers.is_some_and(|range| range.place(address).is_some())
     }
@@ -69,18 +90,20 @@ pub fn fragment<'a>(
         let mut writer = Writer { fragment: &mut fragment, service, port, family, context: around, found: &found };
         addresses.iter().for_each(|address| writer.inside(*address));
         let external = service.spec.external_ips.iter().filter_map(|text| text.parse().ok()).filter(is_led);
+        let external = external.filter(|address| around.serves_external_ip(service, port, *address));
         external.for_each(|address| writer.named(address, Precedence::Named));
         for ingress in &service.status.load_balancer.ingress {
             let Some(address) = ingress.ip.parse().ok().filter(is_led) else { continue };
             if around.is_loopback_load_balancer(address) {
                 writer.loopback_load_balancer(address);
-            } else if ingress.ip_mode == "Proxy" {
+            } else if ingress.ip_mode == "Proxy" || !around.serves_load_balancer(service, port, address) {
                 continue;
             } else {
                 writer.named(address, Precedence::Balancer);
                 // The cloud provider translates the node's external address to its internal address before the packet arrives, so
                 // add the rules for the internal address too.
                 let internal = around.node_addresses.iter().copied().find(is_led);
+                let internal = internal.filter(|internal| around.serves_load_balancer(service, port, *internal));
                 if let Some(internal) = internal.filter(|_| around.node.has_external_address(&ingress.ip)) {
                     writer.named(internal, Precedence::Balancer);
                     writer.guard(internal);
@@ -88,7 +111,7 @@ pub fn fragment<'a>(
             }
             writer.guard(address);
         }
-        if port.node_port != 0 {
+        if port.node_port != 0 && around.is_owner(service, &port.protocol, port.node_port, Scope::External) {
             writer.outside(None);
         }
         for (address, _) in found.cluster.iter().chain(&found.local) {

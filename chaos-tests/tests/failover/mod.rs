@@ -3,6 +3,7 @@
 
 mod alone;
 mod ingress;
+mod owners;
 mod pods;
 mod traffic;
 
@@ -41,6 +42,7 @@ pub fn cases() -> Vec<Case> {
     suites::from_modules(&[
         ("alone", alone::TESTS),
         ("ingress", ingress::TESTS),
+        ("owners", owners::TESTS),
         ("pods", pods::TESTS),
         ("traffic", traffic::TESTS),
     ])

@@ -11,7 +11,7 @@ use std::{
 use jiff::Timestamp;
 use kontiki_api::names;
 use kontiki_client::reflector::ObjectKey;
-use kontiki_routes::{ADDRESS_ANNOTATION, Claim, PORTS_ANNOTATION, Source};
+use kontiki_routes::{ADDRESS_ANNOTATION, CONFLICTS_ANNOTATION, Claim, PORTS_ANNOTATION, PortConflict, Source};
 use parking_lot::Mutex;
 
 use super::{
@@ -44,6 +44,8 @@ pub struct Index {
     claims: Mutex<HashMap<String, BTreeSet<Source>>>,
     /// The number of ready nodes, by port and address.
     served: Mutex<BTreeMap<(u16, String), usize>>,
+    /// What has a listener's port instead of the proxy, by port and node.
+    conflicts: Mutex<BTreeMap<(u16, String), String>>,
 }
 
 impl Index {
@@ -55,6 +57,7 @@ impl Index {
             reads: Mutex::default(),
             claims: Mutex::default(),
             served: Mutex::default(),
+            conflicts: Mutex::default(),
         }
     }
 
@@ -170,7 +173,29 @@ impl Index {
         of_port.take(ADDRESSES_MAX).map(|((_, address), _)| address.clone()).collect()
     }
 
+    /// Describes the first node on which the proxy does not get the port.
+    pub fn port_conflict(&self, port: u16) -> Option<String> {
+        let conflicts = self.conflicts.lock();
+        let ((_, node), holder) = conflicts.range((port, String::new())..(port, char::MAX.to_string())).next()?;
+        Some(format!("port {port} is used by {holder} on the node {node}"))
+    }
+
+    fn replace_conflicts(&self, old: Option<&Node>, new: Option<&Node>) {
+        let [old, new] = [old, new].map(|node| node.map(conflicts_of).unwrap_or_default());
+        for entry in old.keys().chain(new.keys()) {
+            let before = self.port_conflict(entry.0);
+            match new.get(entry) {
+                Some(holder) => self.conflicts.lock().insert(entry.clone(), holder.clone()),
+                None => self.conflicts.lock().remove(entry),
+            };
+            if self.port_conflict(entry.0) != before {
+                self.changed("port", "", &entry.0.to_string());
+            }
+        }
+    }
+
     pub fn replace_node(&self, old: Option<&Node>, new: Option<&Node>) {
+        self.replace_conflicts(old, new);
         let [old, new] = [old, new].map(|node| node.and_then(served_by).unwrap_or_default());
         for entry in old.symmetric_difference(&new) {
             let before = self.addresses(entry.0);
@@ -184,6 +209,12 @@ impl Index {
             }
         }
     }
+}
+
+fn conflicts_of(node: &Node) -> BTreeMap<(u16, String), String> {
+    let all: Vec<PortConflict> = serde_json::from_str(node.metadata.annotation(CONFLICTS_ANNOTATION)).unwrap_or_default();
+    let of_proxy = all.into_iter().filter(|conflict| conflict.namespace.is_none());
+    of_proxy.map(|conflict| ((conflict.port, node.metadata.name.clone()), conflict.holder)).collect()
 }
 
 fn served_by(node: &Node) -> Option<BTreeSet<(u16, String)>> {

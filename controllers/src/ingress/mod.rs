@@ -171,6 +171,7 @@ fn plan(view: &View<'_>, api: Option<&GatewayCaches>) -> (Plan, bool) {
         Plan::of_deleted(Source { created: 0, namespace, name: name.to_owned(), kind: kind.to_owned() })
     });
     plan.warnings.extend(view.stale_certificate.take());
+    plan.warnings.extend(plan.shard.listeners.iter().filter_map(|listener| view.port_conflict(listener.port)));
     plan.record_holdings(view);
     (plan, exists)
 }

@@ -75,6 +75,11 @@ impl View<'_> {
         self.index.addresses(port)
     }
 
+    pub fn port_conflict(&self, port: u16) -> Option<Problem> {
+        self.track("port", "", &port.to_string());
+        self.index.port_conflict(port).map(|message| ("PortInUse", message))
+    }
+
     pub fn holder(&self, claim: &str) -> Option<Source> {
         self.track("claim", "", claim);
         self.index.holder(claim)

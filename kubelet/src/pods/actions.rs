@@ -122,7 +122,10 @@ impl Worker {
         for omission in names::resolv_conf(&self.options, pod).omissions() {
             self.event(pod, EventType::Warning, "DNSConfigForming", &omission);
         }
-        let handler = self.runtime_handler(pod).await;
+        let handler = match (self.options.admit_ports)(pod).await {
+            Ok(()) => self.runtime_handler(pod).await,
+            Err(error) => Err(error.to_string()),
+        };
         let made = match handler.and_then(|handler| config::sandbox(&self.options, pod, attempt, handler)) {
             Ok(sandbox) => {
                 let runtime = Arc::clone(&self.options.runtime);

@@ -21,12 +21,16 @@
 //! that name only if a holding [admits](Holding::admits) them.
 
 mod ownership;
+mod ports;
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub use self::ownership::{Claim, Holding, Role};
+pub use self::{
+    ownership::{Claim, Holding, Role},
+    ports::{CONFLICTS_ANNOTATION, LOAD_BALANCER_CONDITION, PortConflict},
+};
 
 pub const RECORD_KIND: &str = "routes";
 pub const SECRET_TYPE: &str = "kontiki.io/routes";

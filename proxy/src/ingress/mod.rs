@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
 use kontiki_api::{
     records,
-    resources::{ENDPOINT_SLICES, PODS, SECRETS},
+    resources::{ENDPOINT_SLICES, SECRETS},
 };
 use kontiki_client::reflector::{Change, Reflector, ReflectorOptions};
 use parking_lot::{Mutex, RwLock};
@@ -20,11 +20,8 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::process::stop;
-use self::{
-    ports::{Claims, Pod},
-    process::Process,
-    update::{Dirty, Record},
-};
+pub(crate) use self::update::Record;
+use self::{process::Process, update::Dirty};
 use crate::{
     Options,
     failures::Part,
@@ -68,35 +65,59 @@ pub(crate) struct Caches {
     pub node: Reflector<Node>,
 }
 
-struct Ingress<'a> {
+pub(crate) struct Ingress<'a> {
     options: &'a Options,
     caches: Caches,
     records: Reflector<Record>,
     served: watch::Sender<Option<BTreeSet<u16>>>,
 }
 
-/// Runs until `cancel` fires, which leaves the proxy running.
-pub(crate) async fn run(options: &Options, caches: Caches, cancel: &CancellationToken) {
-    let (namespace, field_selector) = (records::NAMESPACE.to_owned(), kontiki_routes::FIELD_SELECTOR.to_owned());
-    let (table, changes) =
-        (ReflectorOptions { namespace, field_selector, ..ReflectorOptions::default() }, Arc::clone(&caches.changes));
-    let on_record = move |change: &Change<Record>| changes.of_shard(&change.key.name);
-    let records = Reflector::start(options.client.clone(), SECRETS, table, on_record, cancel.clone());
-    let ingress = Ingress { options, caches, records, served: watch::Sender::new(None) };
-    tokio::select! {
-        () = cancel.cancelled() => {}
-        () = Box::pin(ingress.run(cancel)) => {}
-        () = Box::pin(annotations::publish(options, &ingress.caches.node, ingress.served.subscribe())) => {}
-    }
-}
-
 fn jittered(interval: Duration) -> Duration {
     interval.mul_f64(0.5 + rand::random::<f64>())
 }
 
-impl Ingress<'_> {
-    async fn run(&self, cancel: &CancellationToken) {
+impl<'a> Ingress<'a> {
+    /// Starts the watch of the routing table.
+    pub fn start(options: &'a Options, caches: Caches, cancel: &CancellationToken) -> Self {
+        let table = ReflectorOptions {
+            namespace: records::NAMESPACE.to_owned(),
+            field_selector: kontiki_routes::FIELD_SELECTOR.to_owned(),
+            ..ReflectorOptions::default()
+        };
+        let changes = Arc::clone(&caches.changes);
+        let ports = Arc::clone(&options.ports);
+        let on_record = move |change: &Change<Record>| {
+            changes.of_shard(&change.key.name);
+            if change.old.as_ref().map(|old| &old.ports) != change.new.as_ref().map(|new| &new.ports) {
+                ports.claims_changed();
+            }
+        };
+        let records = Reflector::start(options.client.clone(), SECRETS, table, on_record, cancel.clone());
+        Self { options, caches, records, served: watch::Sender::new(None) }
+    }
+
+    pub fn table(&self) -> Reflector<Record> {
+        self.records.clone()
+    }
+
+    /// The ports on which the proxy listens. `None` while that is unknown.
+    pub fn served(&self) -> watch::Receiver<Option<BTreeSet<u16>>> {
+        self.served.subscribe()
+    }
+
+    /// Runs until `cancel` fires, which leaves the proxy running.
+    pub async fn run(&self, cancel: &CancellationToken) {
+        tokio::select! {
+            () = cancel.cancelled() => {}
+            () = Box::pin(self.supervise(cancel)) => {}
+            () = Box::pin(annotations::publish(self.options, &self.caches.node, self.served())) => {}
+        }
+    }
+
+    async fn supervise(&self, cancel: &CancellationToken) {
         self.records.synced().await;
+        let mut ledgers = self.options.ports.subscribe();
+        drop(ledgers.wait_for(Option::is_some).await);
         let mut slices = (self.options.proxies_services || self.options.serves_dns).then(|| self.caches.slices.clone());
         // A cancelled reflector ends the wait without a list, and its empty cache must not reach the proxy.
         while !cancel.is_cancelled() {
@@ -107,19 +128,17 @@ impl Ingress<'_> {
                 self.caches.changes.notify.notified().await;
                 continue;
             }
-            let active = cancel.child_token();
-            let (pods, _guard) = (self.watch_pods(&active), active.clone().drop_guard());
             slices.get_or_insert_with(|| self.watch_slices(cancel)).synced().await;
-            pods.synced().await;
-            let (mut process, mut claims) = (Process::new(&self.options.dns_sockets.directory), Claims::default());
+            let mut process = Process::new(&self.options.dns_sockets.directory);
             while !cancel.is_cancelled() && self.is_needed() {
-                if let Err(error) = self.sync(&mut process, &mut claims, &pods).await {
+                if let Err(error) = self.sync(&mut process).await {
                     self.report(BTreeSet::new(), Err(format!("cannot run its process: {error}")));
                     tokio::time::sleep(jittered(INTERVAL)).await;
                     continue;
                 }
                 tokio::select! {
                     () = self.caches.changes.notify.notified() => {}
+                    Ok(()) = ledgers.changed() => {}
                     () = tokio::time::sleep(jittered(INTERVAL)) => {}
                     () = process.exited() => tokio::time::sleep(jittered(INTERVAL / 20)).await,
                 }
@@ -129,15 +148,6 @@ impl Ingress<'_> {
 
     fn is_needed(&self) -> bool {
         self.records.list().iter().any(|record| !record.listeners.is_empty())
-    }
-
-    fn watch_pods(&self, cancel: &CancellationToken) -> Reflector<Pod> {
-        let own = ReflectorOptions {
-            field_selector: format!("spec.nodeName={}", self.options.node_name),
-            ..ReflectorOptions::default()
-        };
-        let changes = Arc::clone(&self.caches.changes);
-        Reflector::start(self.options.client.clone(), PODS, own, move |_| changes.notify.notify_one(), cancel.clone())
     }
 
     /// Fills the index if neither the Service proxy nor the DNS server does.
@@ -150,12 +160,12 @@ impl Ingress<'_> {
         Reflector::start(self.options.client.clone(), ENDPOINT_SLICES, ReflectorOptions::default(), on_slice, cancel.clone())
     }
 
-    async fn sync(&self, process: &mut Process, claims: &mut Claims, pods: &Reflector<Pod>) -> io::Result<()> {
+    async fn sync(&self, process: &mut Process) -> io::Result<()> {
         let (options, index, is_current) = (self.options, &self.caches.index, process.is_attached());
         let dirty = self.caches.changes.dirty.lock().replace(Dirty::default()).filter(|_| is_current);
         let node = self.caches.node.get("", &options.node_name).unwrap_or_default();
-        claims.update(&index.read(), dirty.as_ref().map(|dirty| &dirty.services), &node, &options.node_addresses);
-        let (mut listeners, mut problems) = claims.select(&self.records.list(), &pods.list(), &options.reserved);
+        let ledger = options.ports.current().unwrap_or_default();
+        let (mut listeners, mut problems) = ports::select(&self.records.list(), &ledger, &options.reserved);
         process.adopt().await?;
         problems.extend(process.listen(http::wildcard_address(&options.node_addresses), &mut listeners));
         let served = listeners.iter().map(|listener| listener.port).collect();

@@ -20,7 +20,10 @@ use crate::{
 #[derive(Deserialize)]
 #[serde(try_from = "Value")]
 pub struct Record {
+    pub namespace: String,
     pub listeners: Vec<Listener>,
+    /// See [`Shard::ports`].
+    pub ports: Vec<u16>,
     services: Box<[(Key, ServicePort)]>,
     json: Box<RawValue>,
 }
@@ -31,6 +34,7 @@ impl TryFrom<Value> for Record {
     fn try_from(secret: Value) -> Result<Self, String> {
         let json: Box<RawValue> = records::decode(RECORD_KIND, &secret).ok_or("the record is damaged")?;
         let shard: Shard = serde_json::from_str(json.get()).map_err(|error| error.to_string())?;
+        let ports = shard.ports().into_iter().collect();
         let mut services = BTreeSet::new();
         for route in shard.routes {
             if let Action::Forward(forward) = route.action {
@@ -39,7 +43,7 @@ impl TryFrom<Value> for Record {
         }
         let services =
             services.into_iter().map(|port: ServicePort| ((port.namespace.clone(), port.name.clone()), port)).collect();
-        Ok(Self { listeners: shard.listeners, services, json })
+        Ok(Self { namespace: shard.source.namespace, listeners: shard.listeners, ports, services, json })
     }
 }
 

@@ -26,6 +26,7 @@ fn around() -> NodeContext {
         dns_address: "10.96.0.10".parse().ok(),
         loopback_load_balancers: Cidr::parse("127.25.43.0/24"),
         reserved: Reserved::default(),
+        ports: None,
     }
 }
 

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use kontiki_api::{object::meta, records};
 use kontiki_client::reflector::ObjectKey;
 use kontiki_ingress::control::Update;
-use kontiki_routes::{Action, RECORD_KIND, Shard};
+use kontiki_routes::{Action, Host, RECORD_KIND, Shard, Source};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::{Value, json, value::to_raw_value};
 
@@ -217,6 +217,13 @@ impl Cluster {
             Action::Redirect(redirect) => redirect.status.to_string(),
             Action::Respond(code) => code.to_string(),
         }
+    }
+
+    /// The object that forwards the request to a backend, and the host pattern that matches it.
+    pub fn forwarder(&self, port: u16, host: &str, path: &str) -> Option<(Source, Host)> {
+        let (head, ()) = http::Request::get(path).body(()).unwrap().into_parts();
+        let route = self.table.route(port, host, path, &head).filter(|route| matches!(route.spec.action, Action::Forward(_)))?;
+        Some((Source::clone(&route.source), route.spec.host.clone()))
     }
 
     /// The namespace whose certificate is presented.

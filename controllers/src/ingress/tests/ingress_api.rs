@@ -1,6 +1,6 @@
 //! The Ingress specification, classes, conflicts and annotations.
 
-use kontiki_routes::{Action, Protocol, Rewrite};
+use kontiki_routes::{Action, CONFLICTS_ANNOTATION, Protocol, Rewrite};
 use serde_json::{Value, json};
 
 use super::{Table, node, object, secret, stored, with};
@@ -178,4 +178,13 @@ async fn controller_reports_addresses_and_lists_no_secrets_without_tls() {
     let has_address = |web: &Value| web["status"]["loadBalancer"]["ingress"] == json!([{"ip": "192.0.2.1"}]);
     testing::work_until_changed(START, [node(), tls(web, "h")], [], ("networking.k8s.io/v1/ingresses", "a/web"), has_address)
         .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn ingress_gets_an_event_if_a_node_does_not_give_its_port_to_the_proxy() {
+    const START: &[Start<Context>] = &[start];
+    let web = with(ingress("a/web", &["h Prefix / one"]), "apiVersion", json!("networking.k8s.io/v1"));
+    let conflicts = json!([{"protocol": "TCP", "port": 80, "holder": "pod b/p"}]).to_string();
+    let node = with(node(), "metadata.annotations", json!({CONFLICTS_ANNOTATION: conflicts}));
+    assert!(testing::records_event(START, [node, web], "port 80 is used by pod b/p on the node n").await);
 }

@@ -5,7 +5,9 @@ mod cluster;
 mod foreign_annotations;
 mod gateway_api;
 mod ingress_api;
+mod node;
 mod ownership;
+mod two_namespaces;
 
 use std::{cell::Cell, collections::BTreeMap};
 

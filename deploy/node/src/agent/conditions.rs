@@ -92,7 +92,7 @@ impl Reporter {
 
     fn messages(&self) -> Messages {
         let network = self.network.current().into_iter().map(|(part, error)| match part {
-            Part::Base(_) | Part::Rejected(_) | Part::Services(_) => (SERVICES, error),
+            Part::Base(_) | Part::Rejected(_) | Part::Services(_) | Part::PortLedger | Part::Sockets => (SERVICES, error),
             Part::Policies => (POLICIES, error),
             Part::Detector => (DETECTOR, error),
             Part::Ingress => (INGRESS, error),

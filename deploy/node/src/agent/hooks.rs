@@ -3,7 +3,7 @@
 use std::{net::IpAddr, sync::Arc};
 
 use kontiki_kubelet::{pods::model, runtime::embedded};
-use kontiki_proxy::{conntrack, endpoints::Family, policies::Policies};
+use kontiki_proxy::{conntrack, endpoints::Family, policies::Policies, ports::Ports};
 
 /// Returns a hook that delays a pod's start until the rules of the NetworkPolicies that select it are installed. The hook does
 /// nothing if policies are not enforced.
@@ -29,6 +29,23 @@ pub(super) fn isolate(policies: Option<Arc<Policies>>) -> kontiki_kubelet::Isola
                 }
             }
         })
+    })
+}
+
+/// Returns a hook that keeps a pod from starting while one of its host ports has another owner.
+pub(super) fn admit_ports(ports: Arc<Ports>) -> kontiki_kubelet::AdmitPorts {
+    Arc::new(move |pod| {
+        if !model::ports(pod).any(|port| model::host_network(pod) || port.host_port.is_some_and(|number| number != 0)) {
+            return Box::pin(async { Ok(()) });
+        }
+        // A static pod is the machine administrator's, and must start even without an API server.
+        if model::is_static(pod) {
+            ports.watch_pods();
+            return Box::pin(async { Ok(()) });
+        }
+        let claims = serde_json::from_value(serde_json::json!({ "metadata": pod.metadata, "spec": pod.spec }));
+        let ports = Arc::clone(&ports);
+        Box::pin(async move { Ok(ports.admit(&claims?).await?) })
     })
 }
 

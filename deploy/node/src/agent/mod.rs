@@ -95,6 +95,7 @@ pub async fn run_with(
     }
     files::restrict(&options.data_dir);
     files::restrict(&checkpoints);
+    let port_owners = kontiki_proxy::ports::Ports::load(&checkpoints);
     let (failures, unreachable) = (Failures::default(), watch::Sender::default());
     let detection = detection::Detection {
         client: client.clone(),
@@ -148,6 +149,7 @@ pub async fn run_with(
         cluster_dns: pod_nameservers(&configuration, options.cluster_dns),
         cluster_domain: options.cluster_domain.clone(),
         isolate: hooks::isolate(policies.clone()),
+        admit_ports: hooks::admit_ports(Arc::clone(&port_owners)),
         listen: (wildcard_address(&options.node_ips), options.port).into(),
         certificate: Arc::new(move || certificate.now()),
         client_ca,
@@ -174,6 +176,7 @@ pub async fn run_with(
         loopback_load_balancers: options.loopback_load_balancers.map(LoopbackRange::cidr),
         policies,
         reserved,
+        ports: port_owners,
         all_node_addresses: pod_network.node_addresses.subscribe(),
         unreachable: unreachable.subscribe(),
         checkpoints: checkpoints.clone(),

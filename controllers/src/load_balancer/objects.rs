@@ -1,0 +1,211 @@
+//! Projections of the objects that the load balancer's plan reads.
+
+use std::{collections::BTreeSet, fmt, net::IpAddr};
+
+use kontiki_api::records;
+use kontiki_routes::{CONFLICTS_ANNOTATION, LOAD_BALANCER_CONDITION, PortConflict, RECORD_KIND};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::{
+    failover,
+    model::{Condition, Meta},
+};
+
+const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Port {
+    pub protocol: String,
+    pub port: u16,
+}
+
+impl Port {
+    #[must_use]
+    pub fn new(protocol: &str, port: u16) -> Self {
+        Self { protocol: protocol.to_owned(), port }
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.port, self.protocol)
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Service {
+    pub metadata: Meta,
+    pub(super) spec: ServiceSpec,
+    pub(super) status: ServiceStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ServiceSpec {
+    r#type: String,
+    load_balancer_class: Option<String>,
+    ip_families: Vec<String>,
+    ports: Vec<ServicePort>,
+    health_check_node_port: u16,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ServicePort {
+    protocol: String,
+    port: u16,
+    node_port: u16,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ServiceStatus {
+    conditions: Vec<Condition>,
+    pub load_balancer: LoadBalancer,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct LoadBalancer {
+    pub ingress: Option<Vec<Ingress>>,
+}
+
+/// An entry of `status.loadBalancer.ingress`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ingress {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub ip: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<PortStatus>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PortStatus {
+    #[serde(flatten)]
+    pub port: Port,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl Service {
+    /// Whether the plan reads or changes the Service's status.
+    #[must_use]
+    pub fn is_handled(&self) -> bool {
+        // Without the condition, an address is another implementation's.
+        self.condition().is_some() || (self.is_balanced() && self.ingress().is_empty())
+    }
+
+    pub(super) fn is_balanced(&self) -> bool {
+        self.spec.r#type == "LoadBalancer" && self.spec.load_balancer_class.is_none()
+    }
+
+    pub(super) fn condition(&self) -> Option<&Condition> {
+        self.status.conditions.iter().find(|condition| condition.r#type == LOAD_BALANCER_CONDITION)
+    }
+
+    pub(super) fn ingress(&self) -> &[Ingress] {
+        self.status.load_balancer.ingress.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn ports(&self) -> impl Iterator<Item = Port> {
+        self.spec.ports.iter().map(|port| Port::new(&port.protocol, port.port))
+    }
+
+    pub(super) fn node_ports(&self) -> impl Iterator<Item = Port> {
+        let ports = self.spec.ports.iter().map(|port| Port::new(&port.protocol, port.node_port));
+        ports.chain([Port::new("TCP", self.spec.health_check_node_port)]).filter(|port| port.port != 0)
+    }
+
+    /// Whether the status records that the Service was given the port.
+    pub(super) fn was_granted(&self, port: &Port) -> bool {
+        self.ingress().first().is_some_and(|first| {
+            first.ports.is_empty() || first.ports.iter().any(|status| status.port == *port && status.error.is_none())
+        })
+    }
+
+    pub(super) fn has_family_of(&self, address: IpAddr) -> bool {
+        self.spec.ip_families.iter().any(|family| (family == "IPv6") == address.is_ipv6())
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(from = "NodeFields")]
+pub struct Node {
+    pub(super) name: String,
+    pub(super) is_ready: bool,
+    pub(super) is_excluded: bool,
+    /// At most one address per IP family, because a node can report any number. An `ExternalIP` precedes an `InternalIP`.
+    pub(super) addresses: Vec<IpAddr>,
+    conflicts: Vec<PortConflict>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeFields {
+    metadata: Meta,
+    status: NodeStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeStatus {
+    conditions: Vec<Condition>,
+    addresses: Vec<NodeAddress>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeAddress {
+    r#type: String,
+    address: String,
+}
+
+impl From<NodeFields> for Node {
+    fn from(NodeFields { metadata, status }: NodeFields) -> Self {
+        let is_true = |kind: &str| status.conditions.iter().any(|one| one.r#type == kind && one.status == "True");
+        let of_type = |kind: &'static str| status.addresses.iter().filter(move |entry| entry.r#type == kind);
+        let all = || of_type("ExternalIP").chain(of_type("InternalIP")).flat_map(|entry| entry.address.parse());
+        Self {
+            is_ready: is_true("Ready") && !is_true(failover::CONDITION),
+            is_excluded: metadata.labels.contains_key(EXCLUDE_LABEL),
+            addresses: all().find(IpAddr::is_ipv4).into_iter().chain(all().find(IpAddr::is_ipv6)).collect(),
+            conflicts: serde_json::from_str(metadata.annotation(CONFLICTS_ANNOTATION)).unwrap_or_default(),
+            name: metadata.name,
+        }
+    }
+}
+
+impl Node {
+    /// Describes what keeps the namespace from using the port on this node.
+    pub(super) fn blocker(&self, namespace: &str, port: &Port) -> Option<String> {
+        let is_for = |conflict: &&PortConflict| {
+            conflict.namespace.as_deref() == Some(namespace) && conflict.port == port.port && conflict.protocol == port.protocol
+        };
+        self.conflicts.iter().find(is_for).map(|conflict| format!("{} on the node {}", conflict.holder, self.name))
+    }
+}
+
+/// The ports of a shard of the ingress routing table, decoded from its Secret.
+#[derive(Deserialize)]
+#[serde(from = "Value")]
+pub struct Shard {
+    pub(super) namespace: String,
+    pub(super) ports: BTreeSet<u16>,
+}
+
+impl Shard {
+    /// Selects the table's Secrets.
+    pub const FIELD_SELECTOR: &str = kontiki_routes::FIELD_SELECTOR;
+}
+
+impl From<Value> for Shard {
+    fn from(secret: Value) -> Self {
+        let shard: kontiki_routes::Shard = records::decode(RECORD_KIND, &secret).unwrap_or_default();
+        Self { ports: shard.ports(), namespace: shard.source.namespace }
+    }
+}
