@@ -21,6 +21,7 @@ mod kernel;
 mod key_locks;
 pub mod log_rotation;
 pub mod metrics;
+pub mod mount_table;
 pub mod network;
 pub mod node;
 pub mod open_files;

@@ -12,6 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+use kontiki_kubelet::mount_table::{self, MountInfo};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -40,17 +41,15 @@ pub struct Hierarchies {
 impl Hierarchies {
     /// Reads the mount table.
     pub fn mounted() -> Result<Self> {
-        let table = "/proc/thread-self/mounts";
-        Ok(Self::parse(&fs::read_to_string(table).with_context(|| format!("read {table}"))?))
+        Ok(Self::among(mount_table::read()?))
     }
 
-    fn parse(mounts: &str) -> Self {
+    fn among(mounts: Vec<MountInfo>) -> Self {
         let mut found = Self::default();
-        for line in mounts.lines() {
-            let mut fields = line.split(' ').skip(1);
-            match (fields.next(), fields.next()) {
-                (Some(path), Some("cgroup")) => found.v1.push(path.into()),
-                (Some(path), Some("cgroup2")) if found.v2.is_none() => found.v2 = Some(path.into()),
+        for mount in mounts {
+            match mount.fs_type.as_str() {
+                "cgroup" => found.v1.push(mount.point),
+                "cgroup2" if found.v2.is_none() => found.v2 = Some(mount.point),
                 _ => {}
             }
         }
@@ -326,11 +325,12 @@ mod tests {
 
     #[test]
     fn hybrid_host_uses_cgroup_v1() {
+        let parse = |table: &str| Hierarchies::among(mount_table::parse(table.as_bytes()));
         let hybrid =
-            Hierarchies::parse("cgroup /sys/fs/cgroup/cpu cgroup rw,cpu 0 0\ncgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n");
+            parse("2 1 0:2 / /sys/fs/cgroup/cpu rw - cgroup x cpu\n3 1 0:3 / /sys/fs/cgroup/unified rw - cgroup2 x rw\n");
         assert_eq!(hybrid.roots().collect::<Vec<_>>(), [Path::new("/sys/fs/cgroup/cpu")]);
         assert_eq!(hybrid.unified(), None);
-        let unified = Hierarchies::parse("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0\ncgroup2 /run/cilium/cgroupv2 cgroup2 rw 0 0\n");
+        let unified = parse("2 1 0:2 / /sys/fs/cgroup rw - cgroup2 x rw\n3 1 0:2 / /run/cilium/cgroupv2 rw - cgroup2 x rw\n");
         assert_eq!(unified.roots().collect::<Vec<_>>(), [Path::new("/sys/fs/cgroup")]);
     }
 }

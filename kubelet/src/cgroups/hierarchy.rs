@@ -17,7 +17,10 @@ use nix::{
 };
 
 use super::table::{Setting, Version};
-use crate::metrics;
+use crate::{
+    metrics,
+    mount_table::{self, MountInfo},
+};
 
 /// Timeout for a cgroup to become empty after its processes are killed.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(5);
@@ -42,7 +45,7 @@ pub struct Hierarchies {
 impl Hierarchies {
     /// Detects the mounted hierarchies; `root` is the node's cgroup in each.
     pub fn detect(root: &str) -> io::Result<Hierarchies> {
-        let (version, mounted) = parse_mounts(&fs::read_to_string("/proc/self/mountinfo")?);
+        let (version, mounted) = find_hierarchies(mount_table::read()?);
         if mounted.is_empty() {
             return Err(io::Error::new(io::ErrorKind::NotFound, "no cgroup hierarchy is mounted"));
         }
@@ -240,18 +243,13 @@ fn own_cgroup(text: &str, version: Version) -> Option<PathBuf> {
     (!group.is_empty()).then(|| PathBuf::from(group))
 }
 
-/// Parses the hierarchies from `/proc/self/mountinfo`. In hybrid mode the v2 hierarchy has no controllers and is ignored.
-fn parse_mounts(mountinfo: &str) -> (Version, Vec<Hierarchy>) {
+/// Selects the hierarchies among `mounts`. In hybrid mode the v2 hierarchy has no controllers and is ignored.
+fn find_hierarchies(mounts: Vec<MountInfo>) -> (Version, Vec<Hierarchy>) {
     let mut v1: Vec<Hierarchy> = Vec::new();
     let mut v2: Vec<Hierarchy> = Vec::new();
-    for line in mountinfo.lines() {
-        let Some((left, right)) = line.split_once(" - ") else { continue };
-        let Some(mount_point) = left.split(' ').nth(4).map(PathBuf::from) else { continue };
-        let mut fields = right.split(' ');
-        let kind = fields.next().unwrap_or_default();
-        let options = fields.nth(1).unwrap_or_default();
+    for MountInfo { point: mount_point, fs_type: kind, super_options, .. } in mounts {
         let controllers: Vec<String> =
-            options.split(',').filter(|option| CONTROLLERS.contains(option)).map(str::to_owned).collect();
+            super_options.split(',').filter(|option| CONTROLLERS.contains(option)).map(str::to_owned).collect();
         let known = |hierarchies: &[Hierarchy]| hierarchies.iter().any(|known| known.controllers == controllers);
         if kind == "cgroup" && !controllers.is_empty() && !known(&v1) {
             v1.push(Hierarchy { controllers, mount_point });
@@ -277,6 +275,10 @@ mod tests {
 33 24 0:29 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw
 34 24 0:27 / /mnt/again/memory rw - cgroup cgroup rw,memory
 ";
+
+    fn parse_mounts(mountinfo: &str) -> (Version, Vec<Hierarchy>) {
+        find_hierarchies(mount_table::parse(mountinfo.as_bytes()))
+    }
 
     #[test]
     fn mounted_hierarchies_are_found_once() {

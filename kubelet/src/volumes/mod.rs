@@ -50,7 +50,7 @@ pub use self::{
 };
 use crate::{
     csi::{self, Csi, StatsCache, VolumeSpec},
-    metrics,
+    metrics, mount_table,
     pods::{config, environment::Sources, model},
     walk,
 };
@@ -309,14 +309,11 @@ pub fn remove(directory: &Path) -> std::io::Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         directory => directory?,
     };
-    let mounts = fs::read_to_string("/proc/self/mounts")?;
-    let places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-    // Outer mounts sort first, and detaching one also detaches its submounts.
-    let places: BTreeSet<&Path> = places.map(Path::new).filter(|at| at.starts_with(&directory)).collect();
-    for at in places {
+    // Outer mounts come first, and detaching one also detaches its submounts.
+    for at in mount_table::points_below(&directory)? {
         let is_part = at.components().any(|name| name.as_os_str() == sub_path::FOLDER);
         // The mount may already have been detached with its parent.
-        let _ = if is_part { sub_path::unmount(at) } else { umount2(at, MntFlags::MNT_DETACH) };
+        let _ = if is_part { sub_path::unmount(&at) } else { umount2(&at, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) };
     }
     walk::remove(&directory)
 }
@@ -373,6 +370,31 @@ mod tests {
         let path = directory.path().join("g");
         empty_dir(&path, &EmptyDirVolumeSource::default(), None, 0, Some(nix::unistd::getgid().as_raw())).unwrap();
         assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o2777);
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn mounts_are_removed_whatever_their_names_and_if_stacked() {
+        use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
+
+        use nix::{
+            mount::{MsFlags, mount},
+            sched::{CloneFlags, unshare},
+        };
+
+        // A private mount namespace keeps these mounts from other programs.
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
+        let root = tempfile::tempdir().unwrap();
+        let pod = root.path().join("data directory/pod");
+        let names: [&[u8]; 7] = [b"a b", b"a\tb", b"a\nb", b"a\\040b", b"\xff", b"stacked", b"stacked"];
+        for name in names {
+            let point = pod.join(OsStr::from_bytes(name));
+            fs::create_dir_all(&point).unwrap();
+            mount(Some("none"), &point, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+        }
+        remove(&pod).unwrap();
+        assert!(!pod.exists());
     }
 
     #[test]

@@ -16,6 +16,8 @@ use std::{
 use k8s_openapi::api::core::v1::{NFSVolumeSource, PersistentVolume, Volume};
 use tokio::{process::Command, time::timeout};
 
+use crate::mount_table;
+
 /// The NFS subdirectory of a pod's volumes directory.
 const FOLDER: &str = "kubernetes.io~nfs";
 /// Mount timeout, equal to Kubernetes' timeout for volumes.
@@ -61,7 +63,7 @@ impl Export {
         let directory = volumes.join(FOLDER);
         fs::create_dir_all(&directory).map_err(words)?;
         let at = directory.canonicalize().map_err(words)?.join(&self.name);
-        if is_mounted(&at).map_err(words)? {
+        if mount_table::is_mount_point(&at).map_err(words)? {
             return Ok(at);
         }
         fs::create_dir_all(&at).map_err(words)?;
@@ -101,12 +103,6 @@ impl Export {
     }
 }
 
-/// Whether `/proc/self/mounts` lists `at` as a mount point.
-fn is_mounted(at: &Path) -> io::Result<bool> {
-    let mounts = fs::read_to_string("/proc/self/mounts")?;
-    Ok(mounts.lines().filter_map(|line| line.split(' ').nth(1)).any(|place| Path::new(place) == at))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -139,11 +135,5 @@ mod tests {
         let words = "mount failed: exit status 32\nMounting command: mount\n\
                      Mounting arguments: -t nfs -o ro s:/a /at\nOutput: no route";
         assert_eq!(export.failure(Path::new("/at"), &ended), words);
-    }
-
-    #[test]
-    fn mount_points_are_detected_from_mount_table() {
-        assert!(is_mounted(Path::new("/proc")).unwrap());
-        assert!(!is_mounted(Path::new("/proc/self")).unwrap());
     }
 }

@@ -1,36 +1,19 @@
 //! Removes a node's mounts, and deletes directories without crossing mount points.
 
 use std::{
-    ffi::OsString,
     fs,
-    os::unix::{ffi::OsStringExt, fs::MetadataExt},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context, Result, bail};
-use kontiki_kubelet::{root_dir, walk};
+use kontiki_kubelet::{mount_table, root_dir, walk};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::{config::Layout, containers};
 
 fn mount_points() -> Result<Vec<PathBuf>> {
-    Ok(parse(&kontiki_node::files::read(Path::new("/proc/self/mounts"))?))
-}
-
-fn parse(table: &[u8]) -> Vec<PathBuf> {
-    table.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(1)).map(unescape).collect()
-}
-
-/// The kernel writes white space and backslashes as a backslash and three octal digits.
-fn unescape(field: &[u8]) -> PathBuf {
-    let mut parts = field.split(|byte| *byte == b'\\');
-    let mut bytes = parts.next().unwrap_or_default().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at(part.len().min(3));
-        bytes.extend(u8::from_str_radix(&String::from_utf8_lossy(digits), 8).ok());
-        bytes.extend(rest);
-    }
-    OsString::from_vec(bytes).into()
+    Ok(mount_table::read()?.into_iter().map(|mount| mount.point).collect())
 }
 
 /// The mount points at or below one of `roots` that are not below another such mount point.
@@ -108,9 +91,12 @@ mod tests {
 
     #[test]
     fn only_the_outermost_mounts_below_the_roots_are_selected() {
-        let table = b"a /data ext4\nb /data/pods/x\\040y/disk ext4\nc /data/pods/x\\040y nfs\nc /data/pods/x\\040y tmpfs\n\
-            d /data/pods/x\\040y-2 tmpfs\ne /data/pods-of-others ext4\n";
-        assert_eq!(outermost(&parse(table), &["/data/pods".into()]), ["/data/pods/x y", "/data/pods/x y-2"].map(PathBuf::from));
+        let points =
+            ["/data", "/data/pods/x y/disk", "/data/pods/x y", "/data/pods/x y", "/data/pods/x y-2", "/data/pods-of-others"];
+        assert_eq!(
+            outermost(&points.map(PathBuf::from), &["/data/pods".into()]),
+            ["/data/pods/x y", "/data/pods/x y-2"].map(PathBuf::from)
+        );
     }
 
     #[test]

@@ -17,7 +17,7 @@ use nix::{
     sched::{CloneFlags, unshare},
 };
 
-use crate::{disk, walk};
+use crate::{disk, mount_table, walk};
 
 /// Maximum length of the options that mount(2) accepts on every architecture.
 const MOUNT_OPTIONS_MAX: usize = 4095;
@@ -47,8 +47,7 @@ pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u3
 /// Mounts `layers` (lowest first) read-only at `at`. Idempotent.
 pub fn mount_read_only(layers: &[PathBuf], at: &Path) -> Result<()> {
     fs::create_dir_all(at).with_context(|| format!("create {}", at.display()))?;
-    let mounts = fs::read_to_string("/proc/self/mounts").context("read the mounts")?;
-    if mounts.lines().filter_map(|line| line.split(' ').nth(1)).any(|point| Path::new(point) == at) {
+    if mount_table::is_mount_point(&at.canonicalize()?)? {
         return Ok(());
     }
     // Without an upper directory, overlayfs requires two lower ones, so add an empty bottom layer.
@@ -106,15 +105,7 @@ pub fn mount_shared_memory(at: &Path) -> Result<()> {
 
 /// Lazily unmounts everything at or below `directory`.
 pub fn unmount_below(directory: &Path) -> Result<()> {
-    let mounts = fs::read_to_string("/proc/self/mounts").context("read the mounts")?;
-    let mut points: Vec<PathBuf> = mounts
-        .lines()
-        .filter_map(|line| line.split(' ').nth(1))
-        .map(PathBuf::from)
-        .filter(|at| at.starts_with(directory))
-        .collect();
-    points.sort();
-    for point in points.iter().rev() {
+    for point in mount_table::points_below(directory)?.iter().rev() {
         match umount2(point, MntFlags::MNT_DETACH) {
             Ok(()) | Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOENT) => {}
             Err(errno) => return Err(errno).with_context(|| format!("unmount {}", point.display())),

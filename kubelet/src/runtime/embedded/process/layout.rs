@@ -4,28 +4,14 @@
 
 use std::{
     collections::BTreeSet,
-    ffi::OsString,
-    os::unix::ffi::OsStringExt,
     path::{Path, PathBuf},
 };
+
+use crate::mount_table::MountInfo;
 
 /// File system types that are left out, separated by spaces. They hold no programs, or accessing them may block indefinitely.
 const SKIPPED_TYPES: &str = "autofs binfmt_misc bpf cgroup cgroup2 configfs debugfs devpts devtmpfs fuse fusectl hugetlbfs \
                              mqueue nfsd nsfs proc rpc_pipefs securityfs sysfs tracefs";
-
-/// A line of `/proc/self/mountinfo`.
-#[derive(Debug)]
-pub struct MountInfo {
-    id: u64,
-    parent: u64,
-    /// `MAJOR:MINOR` of the file system.
-    device: String,
-    /// The directory of the file system that is mounted.
-    root: PathBuf,
-    point: PathBuf,
-    options: String,
-    fs_type: String,
-}
 
 /// A mount of the node that the container sees.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,37 +22,6 @@ pub struct Layer {
     pub options: String,
     /// Paths to hide, relative to `point` and sorted.
     pub hidden: Vec<PathBuf>,
-}
-
-/// Parses `/proc/self/mountinfo`.
-pub fn parse(table: &[u8]) -> Vec<MountInfo> {
-    let line = |line: &[u8]| {
-        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        let text = |index: usize| fields.get(index).map(|field| String::from_utf8_lossy(field).into_owned());
-        let separator = fields.iter().position(|field| *field == b"-")?;
-        Some(MountInfo {
-            id: text(0)?.parse().ok()?,
-            parent: text(1)?.parse().ok()?,
-            device: text(2)?,
-            root: unescape(fields.get(3)?),
-            point: unescape(fields.get(4)?),
-            options: text(5)?,
-            fs_type: text(separator + 1)?,
-        })
-    };
-    table.split(|byte| *byte == b'\n').filter_map(line).collect()
-}
-
-/// The kernel writes white space and backslashes as a backslash and three octal digits.
-fn unescape(field: &[u8]) -> PathBuf {
-    let mut parts = field.split(|byte| *byte == b'\\');
-    let mut bytes = parts.next().unwrap_or_default().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at(part.len().min(3));
-        bytes.extend(u8::from_str_radix(&String::from_utf8_lossy(digits), 8).ok());
-        bytes.extend(rest);
-    }
-    OsString::from_vec(bytes).into()
 }
 
 /// The mount that `path` resolves to. Shadowed mounts are never returned.
@@ -126,6 +81,7 @@ pub fn plan(mounts: &[MountInfo], hidden: &[PathBuf], replaced: &[PathBuf]) -> V
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mount_table::parse;
 
     /// Each layer as `POINT: HIDDEN HIDDEN`.
     fn layers(table: &str, hidden: &[&str]) -> Vec<String> {

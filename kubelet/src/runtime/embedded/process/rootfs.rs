@@ -25,6 +25,7 @@ use rustix::{
 use super::layout::{self, Layer};
 use crate::{
     images::tree,
+    mount_table,
     runtime::{ContainerConfig, embedded::rootfs},
 };
 
@@ -197,8 +198,7 @@ fn plan(hidden: &[PathBuf]) -> Result<Vec<Layer>> {
     let hidden = hidden.iter().map(PathBuf::as_path).chain(KERNEL.map(Path::new)).chain([Path::new(RUN)]);
     let hidden = hidden.map(resolve).collect::<Result<Vec<_>>>()?;
     let replaced = TEMPORARY.map(Path::new).into_iter().map(resolve).collect::<Result<Vec<_>>>()?;
-    let table = fs::read("/proc/self/mountinfo").context("read the node's mounts")?;
-    Ok(layout::plan(&layout::parse(&table), &hidden, &replaced))
+    Ok(layout::plan(&mount_table::read()?, &hidden, &replaced))
 }
 
 /// Opens a host path. Fails if the path contains a symbolic link.
