@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, File},
+    os::unix::fs::{MetadataExt, chown},
     process::Command,
 };
 
@@ -113,6 +114,20 @@ fn run_and_copy(host: &Host) -> Result<()> {
     {
         ensure!(fs::read(host.directory().join(original))? == fs::read(host.directory().join(copy))?, "{copy} differs");
     }
+    copy_keeps_owners_and_modes(host)
+}
+
+fn copy_keeps_owners_and_modes(host: &Host) -> Result<()> {
+    host.write("site/uploads/page", "new")?;
+    for line in ["exec box -- mkdir -m 1777 /www /www/uploads", "exec box -- chown -R 7 /www", "cp site/. box:/www"] {
+        kontiki(host, line)?.expect(0, &[]).context(line)?;
+    }
+    kontiki(host, "exec box -- stat -c %a,%u /www /www/uploads")?.expect(0, &["1777,7\n1777,7\n"])?;
+
+    let local = host.write("download/uploads/page", "old contents")?;
+    chown(&local, Some(7), None)?;
+    kontiki(host, "cp box:/www download")?.expect(0, &[])?;
+    ensure!(fs::read(&local)? == b"new" && local.metadata()?.uid() == 7, "{:?}", local.metadata());
     Ok(())
 }
 

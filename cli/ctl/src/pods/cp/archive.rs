@@ -1,17 +1,19 @@
 //! Packs and unpacks the tar archives of `cp`.
 //!
-//! Invariant: an archive from a container creates no link and nothing outside the destination, and replaces a file only by a
-//! complete one.
+//! Invariants: an archive from a container creates no link and nothing outside the destination, and changes a file only once its
+//! contents have arrived in full. As with kubectl, existing directories keep their owner and mode, and an existing local file
+//! changes only in its contents.
 
 use std::{
-    fs::{self, File, Permissions},
-    io::{self, Read, Write},
-    os::unix::fs::PermissionsExt,
+    fs::{self, DirBuilder, DirEntry, File, Metadata, Permissions},
+    io::{self, Read, Seek, Write},
+    os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt},
     path::{Component, Path, PathBuf},
 };
 
 use anyhow::{Context, Result, ensure};
-use tar::{Archive, Builder, EntryType};
+use nix::sys::stat::{major, minor};
+use tar::{Archive, Builder, EntryType, Header};
 
 use crate::output;
 
@@ -21,12 +23,38 @@ pub fn pack(source: &Path, name: &str, output: impl Write) -> io::Result<()> {
     builder.follow_symlinks(false);
     // BusyBox cannot extract sparse files.
     builder.sparse(false);
-    if source.is_dir() {
-        builder.append_dir_all(name, source)?;
-    } else {
-        builder.append_path_with_name(source, name)?;
-    }
+    append(&mut builder, source, Path::new(name))?;
     builder.finish()
+}
+
+fn append(builder: &mut Builder<impl Write>, source: &Path, name: &Path) -> io::Result<()> {
+    let metadata = source.symlink_metadata()?;
+    if metadata.is_file() || metadata.is_symlink() {
+        return builder.append_path_with_name(source, name);
+    }
+    if !metadata.is_dir() {
+        return builder.append_data(&mut special_header(source, &metadata)?, name, io::empty());
+    }
+    let mut entries = fs::read_dir(source)?.collect::<io::Result<Vec<_>>>()?;
+    // `tar` applies a directory's entry to an existing directory: it sets the owner and mode, and replaces a symlink. It creates
+    // the parents of a file by itself, so only an empty directory needs an entry. The destination, `.`, always exists.
+    if entries.is_empty() && name != Path::new(".") {
+        return builder.append_dir(name, source);
+    }
+    entries.sort_by_key(DirEntry::file_name);
+    entries.iter().try_for_each(|entry| append(builder, &entry.path(), &name.join(entry.file_name())))
+}
+
+/// The header of a FIFO or a device. `append_path_with_name` would ignore the name of such a file.
+fn special_header(source: &Path, metadata: &Metadata) -> io::Result<Header> {
+    if metadata.file_type().is_socket() {
+        return Err(io::Error::other(format!("{} is a socket, which cannot be copied", source.display())));
+    }
+    let mut header = Header::new_gnu();
+    header.set_metadata(metadata);
+    header.set_device_major(major(metadata.rdev()).try_into().map_err(io::Error::other)?)?;
+    header.set_device_minor(minor(metadata.rdev()).try_into().map_err(io::Error::other)?)?;
+    Ok(header)
 }
 
 /// Extracts the file or directory `name` as `destination`, and returns the number of extracted entries.
@@ -40,7 +68,7 @@ pub fn unpack(input: impl Read, name: &str, destination: &Path) -> Result<usize>
             path.push(name);
         }
         let written = match kind {
-            EntryType::Directory => fs::create_dir_all(&path),
+            EntryType::Directory => create_directory(&path),
             EntryType::Regular => write(&mut entry, size, &path, mode),
             EntryType::Link => {
                 let mut original = File::open(locate(&entry.link_name()?.unwrap_or_default(), name, destination)?)?;
@@ -74,21 +102,47 @@ fn locate(entry: &Path, name: &str, destination: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
+/// Creates a directory and its missing parents with kubectl's mode.
+fn create_directory(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o755).create(path)
+}
+
+/// Writes `size` bytes to `path`. `mode` applies only to a new file.
 fn write(content: &mut impl Read, size: u64, path: &Path, mode: u32) -> io::Result<()> {
-    let existing = fs::symlink_metadata(path).ok();
-    if existing.as_ref().is_some_and(|existing| !existing.is_file()) {
+    if path.is_file() {
+        return overwrite(content, size, path);
+    }
+    if path.symlink_metadata().is_ok() {
         // Never replace a destination such as /dev/stdout.
-        return io::copy(content, &mut File::create(path)?).map(drop);
+        return copy_all(content, size, &mut File::create(path)?);
     }
-    let permissions = existing.map_or(Permissions::from_mode(mode & 0o777), |existing| existing.permissions());
-    let directory = path.parent().unwrap_or(path);
-    fs::create_dir_all(directory)?;
-    let mut file = tempfile::Builder::new().permissions(permissions).tempfile_in(directory)?;
-    if io::copy(content, &mut file)? != size {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
+    let directory = parent(path);
+    create_directory(directory)?;
+    let mut file = tempfile::Builder::new().permissions(Permissions::from_mode(mode & 0o777)).tempfile_in(directory)?;
+    copy_all(content, size, &mut file)?;
     file.persist(path)?;
     Ok(())
+}
+
+/// Replaces a file's contents in place. A rename would lose its owner, mode, extended attributes and hard links, and would
+/// replace a write-protected file.
+fn overwrite(content: &mut impl Read, size: u64, path: &Path) -> io::Result<()> {
+    let mut file = File::options().write(true).open(path)?;
+    // A writable file may be in a directory that is not writable.
+    let mut staged = tempfile::tempfile_in(parent(path)).or_else(|_| tempfile::tempfile())?;
+    copy_all(content, size, &mut staged)?;
+    staged.rewind()?;
+    io::copy(&mut staged, &mut file)?;
+    file.set_len(size)
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Fails if `content` ends before `size` bytes.
+fn copy_all(content: &mut impl Read, size: u64, output: &mut impl Write) -> io::Result<()> {
+    if io::copy(content, output)? == size { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
 #[cfg(test)]
@@ -103,6 +157,46 @@ mod tests {
         for (entry, name) in [("a/../b", "a"), ("ab", "a"), ("/a", "a"), ("/a", "."), ("..", "."), ("a/link/b", "a")] {
             assert!(locate(Path::new(entry), name, directory.path()).is_err(), "{entry}");
         }
+    }
+
+    fn packed(source: &Path, name: &str) -> Vec<u8> {
+        let mut archive = Vec::new();
+        pack(source, name, &mut archive).unwrap();
+        archive
+    }
+
+    #[test]
+    fn only_empty_directories_below_the_destination_have_entries() {
+        let directory = tempfile::tempdir().unwrap();
+        let site = directory.path();
+        for name in ["empty", "full"] {
+            fs::create_dir(site.join(name)).unwrap();
+        }
+        fs::write(site.join("full/page"), "").unwrap();
+        std::os::unix::fs::symlink("full", site.join("link")).unwrap();
+        nix::unistd::mkfifo(&site.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        let names = |source: &Path, name: &str| -> Vec<PathBuf> {
+            let mut archive = Archive::new(io::Cursor::new(packed(source, name)));
+            archive.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().into_owned()).collect()
+        };
+        let expected = ["empty", "full/page", "link", "pipe"];
+        assert_eq!(names(site, "."), expected.map(PathBuf::from));
+        assert_eq!(names(site, "site"), expected.map(|name| Path::new("site").join(name)));
+        assert!(names(&site.join("empty"), ".").is_empty());
+    }
+
+    #[test]
+    fn existing_file_keeps_its_inode_and_mode() {
+        let directory = tempfile::tempdir().unwrap();
+        let [source, path, link] = ["source", "file", "link"].map(|name| directory.path().join(name));
+        fs::write(&source, "new").unwrap();
+        fs::write(&path, "longer old contents").unwrap();
+        // Any usual umask would clear a bit of this mode.
+        fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
+        fs::hard_link(&path, &link).unwrap();
+        unpack(&packed(&source, "a")[..], "a", &path).unwrap();
+        assert_eq!(fs::read(&link).unwrap(), b"new");
+        assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o666);
     }
 
     #[test]
