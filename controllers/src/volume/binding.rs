@@ -7,7 +7,7 @@ use std::{cmp::Reverse, sync::Arc};
 use kontiki_api::quantity::Quantity;
 use serde_json::Value;
 
-use super::{Claim, StorageClass, Volume};
+use super::{Claim, StorageClass, Volume, data_source};
 use crate::model::Meta;
 
 /// Annotation on a claim whose binding is complete.
@@ -26,7 +26,7 @@ const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 /// Annotation on an in-tree volume that has been migrated to a CSI driver.
 const MIGRATED_TO: &str = "pv.kubernetes.io/migrated-to";
 /// Provisioner name of StorageClasses without dynamic provisioning.
-const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+pub(super) const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 /// The next action for a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,11 +124,12 @@ fn mismatches(volume: &Volume, claim: &Claim) -> impl Iterator<Item = Mismatch> 
     all.into_iter().filter(|(_, is)| *is).map(|(mismatch, _)| mismatch)
 }
 
-/// Whether a volume is unbound and satisfies the claim.
+/// Whether a volume is unbound and satisfies the claim. No such volume has the data of a claim's data source.
 fn is_free_for(volume: &Volume, claim: &Claim) -> bool {
     let is_selected = || claim.spec.selector.as_ref().is_none_or(|selector| selector.matches(&volume.metadata.labels));
     // Compare classes first: that rules out most volumes, and parsing quantities is slow.
     volume.spec.claim_ref.is_none()
+        && claim.spec.data_source_ref.is_none()
         && class(&volume.metadata, &volume.spec.storage_class_name) == class_of(claim)
         && volume.status["phase"] == "Available"
         && is_selected()
@@ -208,6 +209,10 @@ pub fn claim_step(claim: &Claim, volumes: &[Arc<Volume>], classes: &[Arc<Storage
     if let Some(volume) = found.filter(|volume| !late || is_for(volume, claim)) {
         return ClaimStep::Bind(volume.metadata.name.clone());
     }
+    if let Some(refusal) = class.and_then(|class| data_source::refusal(claim, class)) {
+        let message = format!("failed to provision volume with StorageClass {name:?}: {refusal}");
+        return ClaimStep::Warn("ProvisioningFailed", message);
+    }
     if waits {
         let message = "waiting for first consumer to be created before binding";
         return ClaimStep::Pending("WaitForFirstConsumer", message.to_owned());
@@ -219,6 +224,9 @@ pub fn claim_step(claim: &Claim, volumes: &[Arc<Volume>], classes: &[Arc<Storage
         return ClaimStep::Classify(default.name.clone());
     }
     if name.is_empty() {
+        if let Some(source) = &claim.spec.data_source_ref {
+            return ClaimStep::Warn("FailedBinding", format!("the data source {source} needs a storage class, and none is set"));
+        }
         let message = "no persistent volumes available for this claim and no storage class is set";
         return ClaimStep::Pending("FailedBinding", message.to_owned());
     }

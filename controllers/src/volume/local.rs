@@ -21,6 +21,7 @@ use super::{
     Claim, StorageClass, Volume,
     binder::PROVISIONER,
     binding::{PROVISIONED_BY, SELECTED_NODE, quantity},
+    data_source,
     protection::{protect, write},
 };
 use crate::{
@@ -72,6 +73,9 @@ fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value,
     }
     if spec.selector.is_some() {
         return Err("claim Selector is not supported".to_owned());
+    }
+    if let Some(refusal) = data_source::refusal(claim, class) {
+        return Err(refusal.to_string());
     }
     let host = if node.metadata.label(HOST).is_empty() { &node.metadata.name } else { node.metadata.label(HOST) };
     let here = json!({ "key": HOST, "operator": "In", "values": [host] });
@@ -312,7 +316,7 @@ mod tests {
         let mut spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
         spec.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         let claim = json!({"metadata": {"name": "c", "namespace": "n", "uid": "u"}, "spec": spec});
-        let class = json!({"metadata": {"name": "standard"}, "reclaimPolicy": "Delete"});
+        let class = json!({"metadata": {"name": "standard"}, "provisioner": NAME, "reclaimPolicy": "Delete"});
         let node = json!({"metadata": {"name": "a", "labels": {HOST: "a.example"}}});
         let decode = serde_json::from_value::<Claim>(claim).unwrap();
         volume_for(&decode, &serde_json::from_value(class).unwrap(), &serde_json::from_value(node).unwrap())
@@ -328,6 +332,7 @@ mod tests {
         let refused = [
             json!({"accessModes": ["ReadWriteMany"]}),
             json!({"volumeMode": "Block"}),
+            json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "original"}}),
             json!({"selector": {"matchLabels": {"a": "b"}}}),
         ];
         assert!(refused.iter().all(|extra| made(extra).is_err()));

@@ -7,6 +7,7 @@
 pub mod attachment;
 pub mod binder;
 pub mod binding;
+pub mod data_source;
 pub mod local;
 pub mod lost;
 pub mod protection;
@@ -14,6 +15,7 @@ pub mod protection;
 use serde::Deserialize;
 use serde_json::Value;
 
+use self::data_source::DataSource;
 use crate::model::{Meta, Selector, objects};
 
 /// A PersistentVolume.
@@ -87,6 +89,8 @@ pub struct ClaimSpec {
     /// `Filesystem` or `Block`.
     pub volume_mode: String,
     pub volume_attributes_class_name: Option<String>,
+    /// The object whose data the volume must start with. The API server copies `dataSource` to this field.
+    pub data_source_ref: Option<DataSource>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

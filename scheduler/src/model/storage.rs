@@ -35,6 +35,8 @@ pub struct Claim {
     pub mode: String,
     /// VolumeAttributesClass name; empty for none.
     pub attributes: String,
+    /// Whether the volume must start with the data of another object, such as a snapshot.
+    pub has_data_source: bool,
     pub phase: String,
 }
 
@@ -74,6 +76,7 @@ impl From<Value> for Claim {
             selector: LabelSelector::from_value(value.pointer("/spec/selector").unwrap_or(&Value::Null)),
             mode: mode(&value),
             attributes: text(&value, "/spec/volumeAttributesClassName"),
+            has_data_source: value.pointer("/spec/dataSourceRef").is_some_and(Value::is_object),
             phase: text(&value, "/status/phase"),
             metadata,
         }

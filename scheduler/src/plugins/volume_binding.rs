@@ -150,7 +150,9 @@ fn find(claim: &Claim, info: &NodeInfo, cluster: &Cluster, taken: &BTreeSet<Stri
         if own {
             return is_reached(volume).then(|| Arc::clone(volume));
         }
+        // An available PV does not have the data of a claim's data source.
         let free = volume.phase == "Available"
+            && !claim.has_data_source
             && claim.selector.matches(&volume.metadata.labels)
             && claim.access_modes.iter().all(|mode| volume.access_modes.contains(mode))
             && best.is_none_or(|best| volume.size < best.size)
@@ -204,7 +206,7 @@ mod tests {
             "spec": {
                 "storageClassName": class, "volumeName": bound, "resources": {"requests": {"storage": "1Gi"}},
                 "accessModes": [extra["mode"].as_str().unwrap_or("ReadWriteOnce")],
-                "volumeAttributesClassName": extra["attributes"],
+                "volumeAttributesClassName": extra["attributes"], "dataSourceRef": extra["source"],
             },
         });
         all.claims.insert(("n".into(), name.into()), serde_json::from_value::<super::Claim>(claim).unwrap().into());
@@ -284,6 +286,14 @@ mod tests {
         check(&all, &["c"], "b [] []");
         claim(&mut all, "c", "local", &json!({"volume": "gone"}));
         check(&all, &["c"], "0/2 nodes are available: persistentvolume \"gone\" not found.");
+    }
+
+    #[test]
+    fn claim_with_a_data_source_gets_no_available_volume() {
+        let mut all = storage();
+        volume(&mut all, "empty", "a", "9Gi");
+        claim(&mut all, "c", "local", &json!({"source": {"kind": "PersistentVolumeClaim", "name": "original"}}));
+        check(&all, &["c"], "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.");
     }
 
     #[test]

@@ -88,22 +88,24 @@ pub fn set_defaults(claim: &mut Value) {
     }
 }
 
-/// Mirrors `dataSource` and `dataSourceRef` if only one is set. For backward compatibility, a `dataSource` that is neither a PVC
-/// nor a VolumeSnapshot is dropped, unless `dataSourceRef` is set or the old claim had a data source.
+/// Mirrors `dataSource` and `dataSourceRef` if only one is set.
+///
+/// Kubernetes drops a `dataSource` that is neither a PVC nor a VolumeSnapshot, and a `dataSourceRef` with a namespace, after
+/// which the claim gets an empty volume. A new claim keeps both here. An update drops them if the stored claim lacks them, so
+/// that the manifest of such a claim still applies.
 fn normalize_data_source(claim: &mut Value, old: Option<&Value>) {
-    // The CrossNamespaceVolumeDataSource feature gate is disabled.
     let is_elsewhere = !text(claim, "/spec/dataSourceRef/namespace").is_empty();
-    if is_elsewhere && old.is_none_or(|old| old["spec"].get("dataSourceRef").is_none()) {
+    if is_elsewhere && old.is_some_and(|old| old["spec"].get("dataSourceRef").is_none()) {
         claim["spec"].as_object_mut().into_iter().for_each(|spec| drop(spec.remove("dataSourceRef")));
     }
     let (source, newer) = (claim["spec"].get("dataSource").cloned(), claim["spec"].get("dataSourceRef").cloned());
-    let had_one = old.is_some_and(|old| ["dataSource", "dataSourceRef"].iter().any(|field| old["spec"].get(field).is_some()));
+    let had_none = old.is_some_and(|old| ["dataSource", "dataSourceRef"].iter().all(|field| old["spec"].get(field).is_none()));
     let is_known = |source: &Value| {
         let (group, kind) = (text(source, "/apiGroup"), text(source, "/kind"));
         matches!((group, kind), ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot"))
     };
     match (source, newer) {
-        (Some(source), None) if !had_one && !is_known(&source) => {
+        (Some(source), None) if had_none && !is_known(&source) => {
             claim["spec"].as_object_mut().into_iter().for_each(|spec| drop(spec.remove("dataSource")));
         }
         (Some(source), None) => claim["spec"]["dataSourceRef"] = source,
@@ -247,9 +249,22 @@ mod tests {
         object["spec"]["dataSourceRef"] = source("b");
         let found: Vec<_> = PERSISTENT_VOLUME_CLAIM.validate(&object).iter().map(ToString::to_string).collect();
         assert_eq!(found, ["spec: Invalid value: {}: must match dataSourceRef"]);
-        object["spec"]["dataSourceRef"]["namespace"] = json!("elsewhere");
-        PERSISTENT_VOLUME_CLAIM.prepare_for_create(&mut object, jiff::Timestamp::UNIX_EPOCH);
-        assert_eq!(object["spec"]["dataSourceRef"], source("a"));
+    }
+
+    #[test]
+    fn unsupported_data_source_is_kept_on_create_and_dropped_on_update() {
+        let foreign = json!({"kind": "PersistentVolumeClaim", "name": "a", "namespace": "elsewhere"});
+        let custom = json!({"apiGroup": "example.com", "kind": "Backup", "name": "a"});
+        for (field, source) in [("dataSourceRef", foreign), ("dataSource", custom)] {
+            let mut created = claim();
+            created["spec"][field] = source.clone();
+            let mut updated = created.clone();
+            PERSISTENT_VOLUME_CLAIM.prepare_for_create(&mut created, jiff::Timestamp::UNIX_EPOCH);
+            assert_eq!(created["spec"]["dataSourceRef"], source);
+            assert!(PERSISTENT_VOLUME_CLAIM.validate(&created).is_empty());
+            normalize_data_source(&mut updated, Some(&claim()));
+            assert_eq!(updated, claim());
+        }
     }
 
     #[test]

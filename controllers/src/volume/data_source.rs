@@ -1,0 +1,89 @@
+//! Decides whether a claim's data source can be honoured. No I/O.
+//!
+//! Invariant: a claim that requests the data of another object is never given an empty volume.
+//! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/#volume-populators-and-data-sources>
+
+use std::fmt;
+
+use serde::Deserialize;
+
+use super::{Claim, StorageClass, binding::NO_PROVISIONER, local};
+
+/// A claim's `dataSourceRef`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct DataSource {
+    pub kind: String,
+    pub name: String,
+    /// Absent or empty for the claim's namespace.
+    pub namespace: Option<String>,
+}
+
+impl fmt::Display for DataSource {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} {:?}", self.kind, self.name)
+    }
+}
+
+/// Why no volume is provisioned for a claim with this data source.
+#[derive(Debug, thiserror::Error)]
+pub enum Refusal {
+    #[error("the data source {0} is in another namespace, which is not supported")]
+    OtherNamespace(DataSource),
+    #[error("its provisioner cannot copy the data source {0}; use the class of a CSI driver, or a claim without a data source")]
+    CannotCopy(DataSource),
+}
+
+/// Returns `None` if the claim has no data source, or if the class's external provisioner is responsible for it.
+pub fn refusal(claim: &Claim, class: &StorageClass) -> Option<Refusal> {
+    let source = claim.spec.data_source_ref.as_ref()?;
+    // A provisioner that does not know the field would ignore the source, or use an object of that name in the claim's namespace.
+    if source.namespace.as_ref().is_some_and(|namespace| !namespace.is_empty() && *namespace != claim.metadata.namespace) {
+        return Some(Refusal::OtherNamespace(source.clone()));
+    }
+    [local::NAME, NO_PROVISIONER].contains(&class.provisioner.as_str()).then(|| Refusal::CannotCopy(source.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::volume::binding::{ClaimStep, claim_step};
+
+    /// The step for a clone of a claim in `namespace`, while a volume with `claim_ref` is available. An empty `provisioner`
+    /// stands for no class.
+    fn step(provisioner: &str, namespace: &str, claim_ref: &Value) -> ClaimStep {
+        let class_name = if provisioner.is_empty() { "" } else { "fast" };
+        let source = json!({"kind": "PersistentVolumeClaim", "name": "original", "namespace": namespace});
+        let claim = json!({
+            "metadata": {"name": "clone", "namespace": "n"}, "spec": {"storageClassName": class_name, "dataSourceRef": source},
+        });
+        let volume = json!({
+            "metadata": {"name": "v"}, "spec": {"storageClassName": class_name, "claimRef": claim_ref},
+            "status": {"phase": "Available"},
+        });
+        let class = json!({"metadata": {"name": "fast"}, "provisioner": provisioner});
+        let volumes = [Arc::new(serde_json::from_value(volume).unwrap())];
+        let classes = [Arc::new(serde_json::from_value(class).unwrap())];
+        claim_step(&serde_json::from_value(claim).unwrap(), &volumes, &classes)
+    }
+
+    #[test]
+    fn claim_with_unsupported_data_source_stays_pending_with_a_warning() {
+        for (provisioner, namespace) in [(local::NAME, ""), (NO_PROVISIONER, ""), ("", ""), ("example.com/disk", "other")] {
+            let step = step(provisioner, namespace, &Value::Null);
+            let names_source = |message: &str| message.contains("PersistentVolumeClaim \"original\"");
+            assert!(matches!(&step, ClaimStep::Warn(_, message) if names_source(message)), "{provisioner}: {step:?}");
+        }
+    }
+
+    #[test]
+    fn claim_with_data_source_gets_only_a_volume_created_for_it() {
+        assert_eq!(step("example.com/disk", "", &Value::Null), ClaimStep::Provision("example.com/disk".to_owned()));
+        let populated = json!({"namespace": "n", "name": "clone"});
+        assert_eq!(step(local::NAME, "", &populated), ClaimStep::Bind("v".to_owned()));
+    }
+}
