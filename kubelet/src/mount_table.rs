@@ -93,7 +93,12 @@ fn unescape(mut field: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::ffi::OsStrExt;
+    use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
+
+    use nix::{
+        mount::{MsFlags, mount},
+        sched::{CloneFlags, unshare},
+    };
 
     use super::*;
 
@@ -107,6 +112,24 @@ mod tests {
         assert_eq!(mounts[0].point.as_os_str().as_bytes(), b"/m/ - \t\n\\040\xff");
         assert_eq!([&mounts[0].fs_type, &mounts[0].super_options], ["ext4", "rw,data=x"]);
         assert_eq!([&mounts[1].options, &mounts[1].fs_type, &mounts[1].super_options], ["ro", "tmpfs", "rw,size=4k"]);
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn pod_mounts_are_removed_whatever_their_names_and_if_stacked() {
+        // A private mount namespace keeps these mounts from other programs.
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
+        let root = tempfile::tempdir().unwrap();
+        let pod = root.path().join("data directory/pod");
+        let names: [&[u8]; 7] = [b"a b", b"a\tb", b"a\nb", b"a\\040b", b"\xff", b"stacked", b"stacked"];
+        for name in names {
+            let point = pod.join(OsStr::from_bytes(name));
+            fs::create_dir_all(&point).unwrap();
+            mount(Some("none"), &point, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+        }
+        crate::volumes::remove(&pod).unwrap();
+        assert!(!pod.exists());
     }
 
     #[test]

@@ -25,7 +25,8 @@ RELEASES = ("0.1.0", "0.2.0", "0.3.0")
 SIMULATION = "cargo test --locked --workspace --features kontiki-store/simulation --test simulation"
 WITHOUT_UPGRADES = "not test(/^upgrade::/)"
 ON_CONTAINERD = (
-    "test(/^(end_to_end|local_cluster::(cluster_dns|containerd|egress))::/) - test(/^end_to_end::(on_etcd|fail_points)::/)"
+    "test(/^(end_to_end|local_cluster::(cluster_dns|containerd|egress)|safety::volumes)::/)"
+    " - test(/^end_to_end::(on_etcd|fail_points)::/)"
 )
 
 

@@ -8,6 +8,7 @@ mod client_commands;
 mod local;
 mod servers;
 mod status;
+mod volumes;
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
@@ -27,6 +28,7 @@ pub fn cases() -> Vec<Case> {
         ("client_commands", client_commands::TESTS),
         ("local", local::TESTS),
         ("servers", servers::TESTS),
+        ("volumes", volumes::TESTS),
     ];
     suites::from_modules(&modules).into_iter().chain(status::cases()).collect()
 }

@@ -351,6 +351,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
 
     /// Applies a complete list: deletes cached objects that are not in the list, and stores objects that are new or have a
     /// different resource version.
+    ///
+    /// New objects come last, so that a reader who sees a replacement also sees the deletion timestamp of what it replaces.
     fn end_list(&mut self) {
         let listed = self.listed.take().unwrap_or_default();
         let known: Vec<_> = self.cache.read().objects.keys().cloned().collect();
@@ -359,7 +361,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
                 self.apply(ObjectKey::clone(&key), None);
             }
         }
-        for (key, entry) in listed {
+        let (cached, added): (Vec<_>, Vec<_>) =
+            listed.into_iter().partition(|(key, _)| self.cache.read().objects.contains_key(key));
+        for (key, entry) in cached.into_iter().chain(added) {
             let unchanged = self.cache.read().objects.get(&key).is_some_and(|old| old.resource_version == entry.resource_version);
             if !unchanged {
                 self.apply(key, Some(entry));
@@ -427,5 +431,13 @@ mod tests {
         writer.put(&object("c", "3", 3)).unwrap();
         writer.end_list();
         assert_eq!(*received.lock(), ["a:>1", "b:>2", "c:>3", "b:2>", "a:1>"]);
+
+        received.lock().clear();
+        writer.begin_list();
+        for name in (0..100).map(|number| number.to_string()).chain(["c".to_owned()]) {
+            writer.put(&object(&name, "5", 5)).unwrap();
+        }
+        writer.end_list();
+        assert_eq!(received.lock()[0], "c:3>5", "updates precede additions");
     }
 }

@@ -147,6 +147,11 @@ impl Hierarchies {
         Ok(())
     }
 
+    /// Whether a cgroup or one of its descendants contains a process.
+    pub fn is_populated(&self, path: &str) -> bool {
+        self.folders(path).iter().any(|(_, directory)| has_process(directory))
+    }
+
     /// Kills all processes in a cgroup and its descendants.
     pub fn kill(&self, path: &str) {
         for (_, directory) in self.folders(path) {
@@ -201,6 +206,11 @@ fn enable_controllers(directory: &Path) {
         // Fails if the cgroup has processes of its own; writing the limit then reports the error.
         let _ = fs::write(directory.join("cgroup.subtree_control"), format!("+{controller}"));
     }
+}
+
+fn has_process(directory: &Path) -> bool {
+    fs::read(directory.join("cgroup.procs")).is_ok_and(|processes| !processes.is_empty())
+        || children(directory).iter().any(|child| has_process(child))
 }
 
 fn kill_tree(directory: &Path) {

@@ -30,17 +30,19 @@ pub(super) struct NotStarted {
     pub(super) message: String,
     /// The reason and message to report during the backoff, if they differ.
     pub(super) waiting: Option<(String, String)>,
+    /// The delay before the next attempt; `None` for the reason's default.
+    pub(super) retry_after: Option<Duration>,
 }
 
 impl From<super::pull::NoImage> for NotStarted {
     fn from(error: super::pull::NoImage) -> Self {
-        Self { reason: error.reason.to_owned(), message: error.message, waiting: Some(error.waiting) }
+        Self { reason: error.reason.to_owned(), message: error.message, waiting: Some(error.waiting), retry_after: None }
     }
 }
 
 impl NotStarted {
     pub(super) fn new(reason: &str, message: impl Into<String>) -> Self {
-        Self { reason: reason.to_owned(), message: message.into(), waiting: None }
+        Self { reason: reason.to_owned(), message: message.into(), waiting: None, retry_after: None }
     }
 }
 
@@ -106,13 +108,13 @@ impl Worker {
             if !is_repeated {
                 self.event(pod, EventType::Warning, NO_NETWORK, &message);
             }
-            self.fail("", "", NotStarted::new(NO_NETWORK, message), None);
+            self.fail("", "", NotStarted::new(NO_NETWORK, message));
             return;
         }
         if let Err(error) = Box::pin(self.drivers.claims.prepare(pod)).await {
             let message = format!("Failed to prepare dynamic resources: {error}");
             self.event(pod, EventType::Warning, "FailedPrepareDynamicResources", &message);
-            self.fail("", "", NotStarted::new("FailedPrepareDynamicResources", message), None);
+            self.fail("", "", NotStarted::new("FailedPrepareDynamicResources", message));
             return;
         }
         if attempt > 0 || has_run(pod) {
@@ -141,7 +143,8 @@ impl Worker {
             Err(error) => {
                 let message = format!("Failed to create pod sandbox: {error}");
                 self.event(pod, EventType::Warning, "FailedCreatePodSandBox", &message);
-                self.fail("", "", NotStarted::new("FailedCreatePodSandBox", message), Some(Duration::from_secs(2)));
+                let retry_after = Some(Duration::from_secs(2));
+                self.fail("", "", NotStarted { retry_after, ..NotStarted::new("FailedCreatePodSandBox", message) });
             }
         }
     }
@@ -165,12 +168,12 @@ impl Worker {
         Ok(class["handler"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// Records a failure. The next attempt with the same image is made after `wait`, or after the default backoff.
-    fn fail(&self, name: &str, image: &str, error: NotStarted, wait: Option<Duration>) {
+    /// Records a failure. The next attempt with the same image is made after its backoff.
+    fn fail(&self, name: &str, image: &str, error: NotStarted) {
         let mut memory = self.memory.lock();
         let before = memory.failures.get(name).filter(|failure| failure.image == image);
         let times = before.map_or(1, |failure| failure.times.saturating_add(1));
-        let wait = wait.unwrap_or_else(|| match error.reason.as_str() {
+        let wait = error.retry_after.unwrap_or_else(|| match error.reason.as_str() {
             NO_NETWORK => NETWORK_RETRY,
             "ErrImagePull" => back_off::after(times, back_off::LONGEST),
             // A fixed delay: the missing dependency may appear at any time, and a retry puts no load on a registry.
@@ -192,7 +195,10 @@ impl Worker {
                 memory.count_restart(pod, &spec, observed);
             }
             Err(error) => {
-                self.pods.started.count_container(pod, name, true);
+                // An error with its own delay is a wait, which must not count as a failed start at each poll.
+                if error.retry_after.is_none() {
+                    self.pods.started.count_container(pod, name, true);
+                }
                 tracing::debug!(
                     pod = model::describe(pod),
                     container = name,
@@ -200,7 +206,7 @@ impl Worker {
                     error.message,
                     "cannot start a container"
                 );
-                self.fail(name, spec.image.as_deref().unwrap_or_default(), error, None);
+                self.fail(name, spec.image.as_deref().unwrap_or_default(), error);
             }
         }
     }

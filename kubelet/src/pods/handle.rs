@@ -22,13 +22,15 @@ pub struct Handle {
     ended: Arc<Mutex<HashMap<String, Termination>>>,
     /// UIDs of pods that are reported as not ready because the node is shutting down.
     withdrawn: Arc<Mutex<HashSet<String>>>,
+    /// UIDs of pods that their workers are stopping for good, as after `activeDeadlineSeconds`. The API shows that only afterwards.
+    stopping: Arc<Mutex<HashSet<String>>>,
     changed: Arc<Notify>,
 }
 
 impl Handle {
     /// `changed` is notified when a pod is terminated or withdrawn.
     pub(super) fn new(pods: Pods, changed: Arc<Notify>) -> Self {
-        Self { pods, ended: Arc::default(), withdrawn: Arc::default(), changed }
+        Self { pods, ended: Arc::default(), withdrawn: Arc::default(), stopping: Arc::default(), changed }
     }
 
     /// Waits for the initial list of pods.
@@ -77,8 +79,25 @@ impl Handle {
         self.ended.lock().get(uid).cloned()
     }
 
+    /// Records whether a worker is stopping its pod for good.
+    pub(super) fn set_stopping(&self, uid: &str, is_stopping: bool) {
+        let mut stopping = self.stopping.lock();
+        if is_stopping {
+            stopping.insert(uid.to_owned());
+        } else {
+            stopping.remove(uid);
+        }
+    }
+
+    /// Whether the pod is deleted, evicted or finished. It may still have processes.
+    pub(super) fn is_terminating(&self, pod: &Pod) -> bool {
+        let uid = model::uid(pod);
+        model::is_deleted(pod) || model::is_over(pod) || self.ended(uid).is_some() || self.stopping.lock().contains(uid)
+    }
+
     /// Drops the termination requests of pods for which `is_there` is false.
     pub(super) fn keep(&self, mut is_there: impl FnMut(&str) -> bool) {
         self.ended.lock().retain(|uid, _| is_there(uid));
+        self.stopping.lock().retain(|uid| is_there(uid));
     }
 }

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::{
     actions::{NO_NETWORK, NotStarted},
-    admission,
+    admission, claim_users,
     config::{self, Parts},
     env_file,
     environment::{self, Sources},
@@ -32,7 +32,7 @@ use crate::{
     cgroups::swap_space,
     log_rotation,
     runtime::{ContainerConfig, ContainerState, Device, ImageVolume, Mount, Processes, Resources, RuntimeError},
-    volumes::{self, Access, VolumePaths},
+    volumes::{self, Access, Prepared, StorageIds, VolumePaths},
 };
 
 /// The pod-level state that a container needs in order to start.
@@ -43,6 +43,8 @@ struct Dependencies {
     sources: Sources,
     /// Host directories of the pod's volumes.
     directories: VolumePaths,
+    /// The storage behind the pod's claims.
+    storage: StorageIds,
     /// IDs of the images that the runtime mounts itself, by volume name.
     image_volumes: BTreeMap<String, String>,
 }
@@ -57,12 +59,16 @@ impl Worker {
         attempt: u32,
         observed: &Observed,
     ) -> Result<(), NotStarted> {
+        // Setting up a volume can already write to it, to apply `fsGroup`.
+        self.check_claims(pod, spec, &StorageIds::new()).await?;
         let around = self.prepare_dependencies(pod, spec, self.addresses(pod, observed)).await?;
         let image = if self.options.runtime.runs_processes(sandbox) {
             None
         } else {
             Some(self.image(pod, spec).await.map_err(NotStarted::from)?)
         };
+        // Check again, because a pull can take minutes and the claims' storage is known only now.
+        self.check_claims(pod, spec, &around.storage).await?;
         let processes = processes(pod, &spec.name, observed);
         let config = self.build_config(pod, spec, around, image, attempt, processes).await.map_err(|message| {
             self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {message}"));
@@ -103,7 +109,7 @@ impl Worker {
         let mut sources = self.sources(pod, spec, addresses.clone()).await?;
         let directory = volumes::folder(&self.options.root, pod);
         let access = self.access(false);
-        let (mut directories, errors) = volumes::prepare(&access, pod, &directory, &sources).await;
+        let Prepared { mut directories, storage, errors } = volumes::prepare(&access, pod, &directory, &sources).await;
         errors.iter().for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
         if let Some((_, message)) = errors.into_iter().next() {
             if self.drivers.csi.was_beyond_limit(model::uid(pod)) {
@@ -117,7 +123,7 @@ impl Worker {
         }
         self.pods.set_claim_directories(model::uid(pod), volumes::claim_directories(pod, &directories, &self.drivers.csi));
         let image_volumes = self.image_volumes(pod, &directory, &mut directories).await?;
-        Ok(Dependencies { addresses, sources, directories, image_volumes })
+        Ok(Dependencies { addresses, sources, directories, storage, image_volumes })
     }
 
     /// Builds the container's configuration, or fails with the Kubernetes error message. `image` is `None` if the sandbox runs
@@ -131,7 +137,7 @@ impl Worker {
         attempt: u32,
         processes: Processes,
     ) -> Result<ContainerConfig, String> {
-        let Dependencies { addresses, sources, directories, image_volumes } = around;
+        let Dependencies { addresses, sources, directories, storage, image_volumes } = around;
         let status = match &image {
             Some(image) => self.options.images.image_status(image).await.map_err(|error| error.to_string())?,
             None => None,
@@ -164,6 +170,7 @@ impl Worker {
             seccomp: config::seccomp(&self.options, pod, spec),
         };
         let mut config = ContainerConfig { image_mounts, ..config::container(pod, spec, parts) };
+        config.labels.extend(claim_users::label(pod, spec, &storage).map(|value| (claim_users::LABEL.to_owned(), value)));
         self.add_limits(pod, spec, &mut config.resources);
         Ok(config)
     }
@@ -317,7 +324,7 @@ impl Worker {
         let sources = self.known(self.addresses(pod, &observed));
         let access = self.access(true);
         let directory = volumes::folder(&self.options.root, pod);
-        let (directories, errors) = volumes::prepare(&access, pod, &directory, &sources).await;
+        let Prepared { directories, errors, .. } = volumes::prepare(&access, pod, &directory, &sources).await;
         self.pods.set_claim_directories(model::uid(pod), volumes::claim_directories(pod, &directories, &self.drivers.csi));
         errors.iter().for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
     }

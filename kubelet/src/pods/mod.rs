@@ -8,6 +8,8 @@ mod actions;
 mod admission;
 mod allocation;
 pub mod back_off;
+mod claim_guard;
+mod claim_users;
 mod cleanup;
 pub mod config;
 pub mod counters;

@@ -177,6 +177,7 @@ impl Worker {
             memory.note_losses(&pod, &observed, now);
             memory.clone()
         };
+        self.handle.set_stopping(model::uid(&pod), memory.ended.is_some() || plan::is_over(&pod, &observed, &memory, now));
         let plan = plan::plan(&pod, desired.removed, &observed, &memory, now);
         let input = Input {
             pod: &pod,

@@ -60,6 +60,10 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
         self.0.runs_processes(sandbox_id)
     }
 
+    fn has_processes(&self, container: &Container) -> bool {
+        self.0.has_processes(container)
+    }
+
     async fn create_container(
         &self,
         sandbox_id: &str,

@@ -12,8 +12,8 @@ use tokio::{
 };
 
 use super::{
-    CgroupDetails, Container, ContainerConfig, ContainerStats, ExecRequest, ExecResult, ExecSession, Image, NodeStats,
-    RegistryAuth, Resources, RuntimeError, RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
+    CgroupDetails, Container, ContainerConfig, ContainerState, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
+    NodeStats, RegistryAuth, Resources, RuntimeError, RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
 };
 use crate::{cgroups::CgroupDriver, images::Found};
 
@@ -77,6 +77,10 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn remove_container(&self, id: &str) -> Result<(), RuntimeError>;
     /// All containers of the node.
     async fn list_containers(&self) -> Result<Vec<Container>, RuntimeError>;
+    /// Whether any process of a container may still exist.
+    fn has_processes(&self, container: &Container) -> bool {
+        matches!(container.state, ContainerState::Running | ContainerState::Unknown)
+    }
     /// Continues a running container's log in a new file, after the kubelet has renamed the current one.
     async fn reopen_log(&self, id: &str) -> Result<(), RuntimeError>;
     /// Runs a command in a container and waits for it.

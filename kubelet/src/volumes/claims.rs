@@ -1,10 +1,12 @@
-//! Resolves a PersistentVolumeClaim to the source of its PersistentVolume: a path on the node, an NFS server or a CSI driver.
+//! Sets up a PersistentVolumeClaim from the source of its PersistentVolume: a path on the node, an NFS server or a CSI driver.
+
+use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use kontiki_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use kontiki_client::Client;
 
-use super::nfs::Export;
+use super::{Access, Step, VolumeError, is_only_read, nfs::Export, node};
 use crate::{
     csi::{PendingExpansion, VolumeSpec, growth},
     pods::model,
@@ -22,6 +24,17 @@ pub enum VolumeSource {
     Driver(Box<VolumeSpec>),
     /// An NFS export.
     Server(Export),
+}
+
+impl VolumeSource {
+    /// Identifies the storage on this node, whichever PersistentVolume refers to it.
+    pub fn storage_id(&self) -> String {
+        match self {
+            Self::Node(volume) => format!("path:{}", volume.path.trim_end_matches('/')),
+            Self::Driver(volume) => format!("csi:{}/{}", volume.driver, volume.handle),
+            Self::Server(export) => format!("nfs:{}", export.source),
+        }
+    }
 }
 
 /// A `hostPath` or `local` PersistentVolume.
@@ -81,8 +94,34 @@ fn misuse(pod: &Pod, name: &str, mode: &str) -> Option<String> {
     Some(format!("volume {name} has volumeMode {mode}, but is specified in {place}"))
 }
 
+/// Sets up the volume of a PVC, and returns its path and the identifier of its storage.
+pub async fn set_up(
+    access: &Access<'_>,
+    pod: &Pod,
+    volume: &Volume,
+    claim: &str,
+    directory: &Path,
+) -> Result<(PathBuf, String), VolumeError> {
+    let found = find(access.client, pod, volume, claim, is_only_read(volume)).await;
+    let source = found.map_err(|error| Step::Find.failed(error))?;
+    let path = match &source {
+        VolumeSource::Driver(wanted) => {
+            let mounted = access.csi.mount(access, pod, wanted, directory).await;
+            mounted.map_err(|fault| fault.of(&wanted.name, wanted.is_block))?
+        }
+        VolumeSource::Server(export) => {
+            export.set_up(directory).await.map_err(|error| VolumeError::from(error).of(&export.name, false))?
+        }
+        VolumeSource::Node(found) => {
+            let shown = node::set_up(pod, &volume.name, found, directory, access.is_refresh, access.client).await;
+            shown.map_err(|fault| fault.of(&found.name, found.kind == BLOCK_DEVICE))?
+        }
+    };
+    Ok((path, source.storage_id()))
+}
+
 /// Resolves a pod's volume through its PVC to the PV's source. `is_read` is set if the pod uses it read-only.
-pub async fn find(client: &Client, pod: &Pod, of_pod: &Volume, claim: &str, is_read: bool) -> Result<VolumeSource, String> {
+async fn find(client: &Client, pod: &Pod, of_pod: &Volume, claim: &str, is_read: bool) -> Result<VolumeSource, String> {
     let namespace = model::namespace(pod);
     let failed = |why: String| format!("error processing PVC {namespace}/{claim}: {why}");
     let found: Result<PersistentVolumeClaim, _> = client.get(PERSISTENT_VOLUME_CLAIMS, namespace, claim).await;

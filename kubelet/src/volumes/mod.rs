@@ -39,15 +39,12 @@ use kontiki_api::quantity::Quantity;
 use kontiki_client::Client;
 use nix::mount::{MntFlags, umount2};
 
-use self::{
-    claims::{BLOCK_DEVICE, VolumeSource},
-    host_path::host_path,
-    nfs::Export,
-};
 pub use self::{
+    claims::claim_name,
     error::{Step, VolumeError},
     tokens::{Token, Tokens, token},
 };
+use self::{host_path::host_path, nfs::Export};
 use crate::{
     csi::{self, Csi, StatsCache, VolumeSpec},
     metrics, mount_table,
@@ -71,6 +68,18 @@ pub struct Access<'a> {
 
 /// Host paths by volume name.
 pub type VolumePaths = BTreeMap<String, PathBuf>;
+
+/// Identifiers of the storage behind a pod's PVCs, by volume name. Two PersistentVolumes with the same source have the same one.
+pub type StorageIds = BTreeMap<String, String>;
+
+/// The result of setting up a pod's volumes.
+#[derive(Default)]
+pub struct Prepared {
+    pub directories: VolumePaths,
+    pub storage: StorageIds,
+    /// One event for each volume that is not set up.
+    pub errors: Vec<VolumeEvent>,
+}
 
 /// A mounted PVC volume of a pod, for collecting stats.
 #[derive(Clone)]
@@ -100,30 +109,35 @@ pub fn claim_directories(pod: &Pod, directories: &VolumePaths, csi: &Arc<Csi>) -
 /// Reason and message of the event for a volume failure.
 pub type VolumeEvent = (&'static str, String);
 
-/// Sets up or refreshes a pod's volumes under `directory`, and returns their paths and failures. One failure does not block the
-/// other volumes.
-pub async fn prepare(access: &Access<'_>, pod: &Pod, directory: &Path, sources: &Sources) -> (VolumePaths, Vec<VolumeEvent>) {
+/// Sets up or refreshes a pod's volumes under `directory`. One failure does not block the other volumes.
+pub async fn prepare(access: &Access<'_>, pod: &Pod, directory: &Path, sources: &Sources) -> Prepared {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let make = async |volume: &Volume| {
         let began = Instant::now();
-        let made = one(access, pod, volume, directory, sources).await;
+        let made = match claims::claim_name(pod, volume) {
+            Some(claim) => claims::set_up(access, pod, volume, &claim, directory).await.map(|(path, id)| (path, Some(id))),
+            None => one(access, pod, volume, directory, sources).await.map(|path| (path, None)),
+        };
         if !access.is_refresh {
             metrics::mounted(&plugin_name(volume), made.is_err(), began.elapsed());
         }
-        made.map(|path| (volume.name.clone(), path)).map_err(|fault| fault.event(&volume.name))
+        made.map(|(path, id)| (volume.name.clone(), path, id)).map_err(|fault| fault.event(&volume.name))
     };
     // Skip image volumes, which the runtime mounts, and volumes that no container uses.
     let used = used(pod);
     let wanted = volumes.iter().filter(|volume| volume.image.is_none() && used.contains(volume.name.as_str()));
     let made = futures::future::join_all(wanted.map(make)).await;
-    let (mut directories, mut errors) = (VolumePaths::new(), Vec::new());
+    let mut prepared = Prepared::default();
     for one in made {
         match one {
-            Ok((name, path)) => drop(directories.insert(name, path)),
-            Err(error) => errors.push(error),
+            Ok((name, path, id)) => {
+                prepared.storage.extend(id.map(|id| (name.clone(), id)));
+                prepared.directories.insert(name, path);
+            }
+            Err(error) => prepared.errors.push(error),
         }
     }
-    (directories, errors)
+    prepared
 }
 
 /// Names of the volumes that containers use but that are not set up yet.
@@ -174,6 +188,7 @@ pub fn plugin_name(volume: &Volume) -> Cow<'static, str> {
     kind.into()
 }
 
+/// Sets up a volume that is not a PVC.
 async fn one(
     access: &Access<'_>,
     pod: &Pod,
@@ -189,23 +204,6 @@ async fn one(
     }
     if let Some(export) = Export::inline(volume) {
         return Ok(export.set_up(directory).await?);
-    }
-    if let Some(claim) = claims::claim_name(pod, volume) {
-        let found = claims::find(access.client, pod, volume, &claim, is_only_read(volume)).await;
-        return match found.map_err(|error| Step::Find.failed(error))? {
-            VolumeSource::Driver(wanted) => {
-                let mounted = access.csi.mount(access, pod, &wanted, directory).await;
-                mounted.map_err(|fault| fault.of(&wanted.name, wanted.is_block))
-            }
-            VolumeSource::Server(export) => {
-                let name = export.name.clone();
-                export.set_up(directory).await.map_err(|error| VolumeError::from(error).of(&name, false))
-            }
-            VolumeSource::Node(found) => {
-                let shown = node::set_up(pod, &volume.name, &found, directory, access.is_refresh, access.client).await;
-                shown.map_err(|fault| fault.of(&found.name, found.kind == BLOCK_DEVICE))
-            }
-        };
     }
     if let Some(empty) = &volume.empty_dir {
         let path = directory.join(EMPTY_DIR).join(&volume.name);
@@ -373,31 +371,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs root"]
-    fn mounts_are_removed_whatever_their_names_and_if_stacked() {
-        use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
-
-        use nix::{
-            mount::{MsFlags, mount},
-            sched::{CloneFlags, unshare},
-        };
-
-        // A private mount namespace keeps these mounts from other programs.
-        unshare(CloneFlags::CLONE_NEWNS).unwrap();
-        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
-        let root = tempfile::tempdir().unwrap();
-        let pod = root.path().join("data directory/pod");
-        let names: [&[u8]; 7] = [b"a b", b"a\tb", b"a\nb", b"a\\040b", b"\xff", b"stacked", b"stacked"];
-        for name in names {
-            let point = pod.join(OsStr::from_bytes(name));
-            fs::create_dir_all(&point).unwrap();
-            mount(Some("none"), &point, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
-        }
-        remove(&pod).unwrap();
-        assert!(!pod.exists());
-    }
-
-    #[test]
     fn huge_page_size_must_match_pod_request() {
         let page = |medium: &str, limits: serde_json::Value| {
             let containers = json!([{"name": "a", "resources": {"limits": limits}}]);
@@ -427,7 +400,7 @@ mod tests {
         let volumes = json!([{"name": "trust", "projected": {"sources": [{}]}}]);
         let containers = json!([{"name": "a", "volumeMounts": [{"name": "trust", "mountPath": "/a"}]}]);
         let pod: Pod = serde_json::from_value(json!({"spec": {"containers": containers, "volumes": volumes}})).unwrap();
-        assert!(prepare(&access, &pod, root.path(), &Sources::default()).await.1.is_empty());
+        assert!(prepare(&access, &pod, root.path(), &Sources::default()).await.errors.is_empty());
     }
 
     #[tokio::test]
@@ -452,13 +425,13 @@ mod tests {
             prepare(&access, &pod(colour), root.path(), &Sources::default()).await
         };
         let (there, gone) = (testing::client(&[(CONFIG_MAPS, "n", "c", json!({"data": {"key": "1"}}))]), testing::client(&[]));
-        let (_, errors) = prepare(&gone, "red", false).await;
+        let errors = prepare(&gone, "red", false).await.errors;
         let expected = "MountVolume.SetUp failed for volume \"gone\" : configmap \"c\" not found".to_owned();
         assert_eq!(errors, [("FailedMount", expected)]);
-        assert!(prepare(&there, "red", false).await.1.is_empty());
-        let (directories, errors) = prepare(&gone, "blue", true).await;
+        assert!(prepare(&there, "red", false).await.errors.is_empty());
+        let Prepared { directories, errors, .. } = prepare(&gone, "blue", true).await;
         assert_eq!((errors.len(), fs::read_to_string(directories["labels"].join("colour")).unwrap()), (1, "blue".to_owned()));
-        let (directories, errors) = prepare(&gone, "blue", false).await;
+        let Prepared { directories, errors, .. } = prepare(&gone, "blue", false).await;
         assert_eq!((errors.len(), fs::read_to_string(directories["gone"].join("key")).unwrap()), (0, "1".to_owned()));
     }
 }

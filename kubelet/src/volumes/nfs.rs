@@ -29,7 +29,7 @@ pub struct Export {
     /// Name of the PersistentVolume or inline volume.
     pub name: String,
     /// `server:path`, as passed to `mount`.
-    source: String,
+    pub source: String,
     /// Comma-separated mount options.
     options: String,
 }

@@ -164,6 +164,8 @@ impl RuntimeService for Cri {
         if stop_signal != 0 {
             self.verify_stop_signal(&id, stop_signal).await?;
         }
+        // `list_containers` must include a container before it starts, because other pods look there for users of their volumes.
+        self.refresh(&cached.sandbox.pod_uid).await?;
         Ok(id)
     }
 

@@ -45,9 +45,9 @@ use tokio::sync::{broadcast, watch};
 
 use self::state::State;
 use super::{
-    CgroupDetails, CgroupManager, Container, ContainerConfig, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
-    ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RuntimeError, RuntimeService, RuntimeStatus,
-    Sandbox, SandboxConfig, SandboxStats,
+    CgroupDetails, CgroupManager, Container, ContainerConfig, ContainerState, ContainerStats, ExecRequest, ExecResult,
+    ExecSession, Image, ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RuntimeError, RuntimeService,
+    RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
 };
 use crate::{
     cgroups::{CgroupDriver, Hierarchies},
@@ -231,6 +231,12 @@ impl RuntimeService for Embedded {
 
     async fn list_containers(&self) -> Result<Vec<Container>, RuntimeError> {
         Ok(self.shared.state.containers())
+    }
+
+    fn has_processes(&self, container: &Container) -> bool {
+        // Processes outlive a shim that has died, and in a shared PID namespace also the container's main process.
+        let is_populated = |record: records::ContainerRecord| self.shared.options.hierarchies.is_populated(&record.cgroup);
+        container.state == ContainerState::Running || self.shared.state.container(&container.id).is_some_and(is_populated)
     }
 
     async fn reopen_log(&self, id: &str) -> Result<(), RuntimeError> {
