@@ -52,8 +52,8 @@ dist-arm64: setup-dist build-arm64
 # Tests. tools/test/stages.py defines these targets. FILTER= selects tests by a regular expression.
 
 CHECKS := check lint lint-python lint-dashboard static-checks unit simulation test-api
-CLUSTER_TESTS := test end-to-end
-RELEASE_TESTS := test-tuned test-containerd test-upgrade
+CLUSTER_TESTS := test end-to-end test-postgres-quick
+RELEASE_TESTS := test-tuned test-containerd test-postgres test-upgrade
 .PHONY: $(CHECKS) $(CLUSTER_TESTS) $(RELEASE_TESTS) test-release
 $(CHECKS): setup-check
 $(CLUSTER_TESTS): setup-test

@@ -98,7 +98,13 @@ impl Host {
     /// A `kontiki` command for this host's cluster, not started yet.
     #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(&self.binary);
+        self.command_of(&self.binary, arguments)
+    }
+
+    /// Like [`Self::command`], with another build of `kontiki`.
+    #[must_use]
+    pub fn command_of(&self, binary: &Path, arguments: &[&str]) -> Command {
+        let mut command = Command::new(binary);
         command.args(arguments).current_dir(self.directory()).stdin(Stdio::null());
         command.env("KONTIKI_NAME", &self.name).env("KONTIKI_STATE", self.directory().join("state"));
         command.env("KUBECONFIG", self.directory().join("kubeconfig"));

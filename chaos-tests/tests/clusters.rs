@@ -10,6 +10,7 @@ mod grpc;
 mod local_cluster;
 mod machines;
 mod network;
+mod postgres;
 mod safety;
 mod upgrade;
 
@@ -32,6 +33,7 @@ fn main() -> ExitCode {
         ("local_cluster", local_cluster::cases()),
         ("machines", machines::cases()),
         ("network", network::cases()),
+        ("postgres", postgres::cases()),
         ("safety", safety::cases()),
         ("upgrade", upgrade::cases()),
     ])

@@ -23,7 +23,8 @@ SKIPPED = 77
 
 RELEASES = ("0.1.0", "0.2.0", "0.3.0")
 SIMULATION = "cargo test --locked --workspace --features kontiki-store/simulation --test simulation"
-WITHOUT_UPGRADES = "not test(/^upgrade::/)"
+#: The cluster tests that have no stage of their own.
+GENERAL = "not test(/^(postgres|upgrade)::/)"
 ON_CONTAINERD = (
     "test(/^(end_to_end|local_cluster::(cluster_dns|containerd|egress)|safety::volumes)::/)"
     " - test(/^end_to_end::(on_etcd|fail_points)::/)"
@@ -126,13 +127,17 @@ def cluster_tests(filterset: str, variables: dict[str, str]) -> Results:
 
 
 def at_full_size(binary: Path) -> Results:
-    return cluster_tests(WITHOUT_UPGRADES, cluster_variables(binary, "all") | {"KONTIKI_TEST_FULL_SIZE": "1"})
+    return cluster_tests(GENERAL, cluster_variables(binary, "all") | {"KONTIKI_TEST_FULL_SIZE": "1"})
 
 
 def on_containerd(binary: Path) -> Results:
     tools = output("tools/container-tools.sh")
     paths = {"PATH": f"{tools}/usr/bin:{os.environ['PATH']}", "CNI_PATH": f"{tools}/usr/lib/cni"}
     return cluster_tests(ON_CONTAINERD, cluster_variables(binary) | paths | {"KONTIKI_RUNTIME": "containerd"})
+
+
+def with_postgres(binary: Path) -> Results:
+    return cluster_tests("test(/^postgres::/)", cluster_variables(binary))
 
 
 def upgrades(binary: Path) -> Results:
@@ -171,10 +176,11 @@ def targets(tuned: Path) -> dict[str, Stages]:
     build_clients: Stages = {"build": partial(build, *clients)}
     clusters: Stages = {
         "build": partial(build, "--bin=kontiki", *clients),
-        "clusters": lambda: cluster_tests(WITHOUT_UPGRADES, cluster_variables(quick)),
+        "clusters": lambda: cluster_tests(GENERAL, cluster_variables(quick)),
     }
     tuned_clusters: Stages = {"clusters, tuned": partial(at_full_size, tuned)}
     containerd: Stages = {"containerd": partial(on_containerd, tuned)}
+    postgres: Stages = {"PostgreSQL": partial(with_postgres, tuned)}
     upgrade: Stages = {"upgrades": partial(upgrades, tuned)}
     api: Stages = {"public API": api_compatibility}
     machines: Stages = {
@@ -193,7 +199,7 @@ def targets(tuned: Path) -> dict[str, Stages]:
     return {
         "check": lint | unit,
         "test": lint | unit | simulated | clusters,
-        "test-release": build_clients | tuned_clusters | containerd | machines | upgrade | api | install,
+        "test-release": build_clients | tuned_clusters | containerd | postgres | machines | upgrade | api | install,
         "lint": lint,
         "lint-python": python,
         "lint-dashboard": dashboard,
@@ -203,6 +209,8 @@ def targets(tuned: Path) -> dict[str, Stages]:
         "end-to-end": clusters,
         "test-tuned": build_clients | tuned_clusters,
         "test-containerd": build_clients | containerd,
+        "test-postgres": postgres,
+        "test-postgres-quick": {"build": partial(build, "--bin=kontiki", *clients), "PostgreSQL": partial(with_postgres, quick)},
         "test-upgrade": upgrade,
         "test-api": api,
         "chaos": {"chaos": partial(chaos, tuned)},

@@ -1,6 +1,6 @@
 //! `kontiki up` upgrades a running local cluster that was created by a released build.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
@@ -72,14 +72,7 @@ fn status_names_a_wrong_key(host: &Host) -> Result<()> {
 
 /// Runs another binary in the host's environment.
 fn run(host: &Host, binary: &Path, arguments: &[&str]) -> Result<String> {
-    let mut command = Command::new(binary);
-    for (name, value) in host.command(&[]).get_envs() {
-        match value {
-            Some(value) => command.env(name, value),
-            None => command.env_remove(name),
-        };
-    }
-    text(&command.args(arguments).current_dir(host.directory()).output()?)
+    text(&host.command_of(binary, arguments).output()?)
 }
 
 /// Waits until the volume has its file and the Service responds with the contents of the Secret.
