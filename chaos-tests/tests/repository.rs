@@ -57,8 +57,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     // Only its tests use `ingress` and `proxy`.
     ("controllers", "host duration api vpa routes client metrics ingress proxy"),
     ("scheduler", "api client metrics"),
-    ("controllers/autoscaler", "api client metrics scheduler yaml"),
-    ("proxy", "metrics api routes client ingress"),
+    ("controllers/autoscaler", "host api client metrics scheduler yaml"),
+    ("proxy", "host metrics api routes client ingress"),
     ("proxy/ingress", "routes"),
     ("kubelet", "host api yaml client proto metrics shim"),
     ("kubelet/shim", ""),
@@ -92,6 +92,21 @@ fn only_the_raft_module_uses_openraft() {
         // This log filter mentions an openraft module without using it.
         let code = production.replace("openraft::raft::raft_inner=off", "");
         assert!(!code.contains("openraft::"), "{name} uses openraft, which is allowed only in store/src/raft");
+    }
+}
+
+#[test]
+fn children_of_servers_and_agents_get_their_environment_from_one_place() {
+    let directories =
+        ["apiserver/", "controllers/", "deploy/cluster/", "deploy/node/", "kubelet/", "lib/", "proxy/", "scheduler/", "store/"];
+    let is_checked = |name: &str| {
+        let is_test = name.ends_with("/tests.rs") || name.contains("/tests/");
+        let is_component = name.contains("/src/") && directories.iter().any(|directory| name.starts_with(directory));
+        is_component && !is_test && name != "lib/host/src/environment.rs"
+    };
+    for (name, text) in sources().into_iter().filter(|(name, _)| is_checked(name)) {
+        let production = text.split("mod tests {").next().unwrap();
+        assert!(!production.contains("Command::new("), "{name} must start its child with kontiki_host::environment::command");
     }
 }
 

@@ -148,7 +148,10 @@ pub fn mounts_for_environment(program: &clap::Command, variable: impl Fn(&OsStr)
             }
         }
     }
-    for list in ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().filter_map(|name| variable(name.as_ref())) {
+    for list in ["SSL_CERT_FILE", "SSL_CERT_DIR", kontiki_host::environment::AWS_CA_BUNDLE]
+        .iter()
+        .filter_map(|name| variable(name.as_ref()))
+    {
         mounts.extend(std::env::split_paths(&list).map(|path| mount(&path, true)));
     }
     // Deduplicate: the server and the agent have flags in common.

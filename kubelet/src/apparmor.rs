@@ -46,7 +46,7 @@ pub(crate) async fn load_default(is_requested: bool) -> Result<()> {
         return Ok(());
     }
     let parser = PARSERS.into_iter().find(|path| Path::new(path).exists()).unwrap_or("apparmor_parser");
-    match run_parser(Command::new(parser)).await {
+    match run_parser(kontiki_host::environment::async_command(parser)).await {
         Ok(()) => {}
         Err(error) if is_present() => tracing::warn!(error = format!("{error:#}"), "cannot update the default AppArmor profile"),
         Err(error) => {

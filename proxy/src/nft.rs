@@ -4,7 +4,6 @@ use std::{process::Stdio, time::Duration};
 
 use tokio::{
     io::AsyncWriteExt,
-    process::Command,
     sync::{Notify, watch},
     time::{Instant, Interval, MissedTickBehavior},
 };
@@ -121,7 +120,7 @@ async fn has_rules(table: &str, chain: &str) -> Result<bool, Error> {
 /// Runs `nft` with `script` on standard input and returns its output.
 pub async fn run(arguments: &[&str], script: &str) -> Result<String, Error> {
     let failed = |error: &dyn std::fmt::Display| Error::Rules(error.to_string());
-    let mut child = Command::new("nft")
+    let mut child = kontiki_host::environment::async_command("nft")
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

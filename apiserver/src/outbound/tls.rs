@@ -59,7 +59,7 @@ pub fn config(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -
 }
 
 /// The system's root CAs, loaded once because every write may call a webhook.
-static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
+static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| kontiki_host::environment::trusted_cas().certs);
 
 /// Formats a handshake error as Go does.
 #[must_use]

@@ -174,7 +174,9 @@ pub fn s3(host: &Host) -> Result<()> {
     let (url, certificate) = s3_proxy::start()?;
     server.environment.push(("AWS_ENDPOINT_URL", url));
     server.fails(&format!("backup list {in_bucket}"), "certificate")?;
-    server.environment.push(("SSL_CERT_FILE", host.write("s3-ca.pem", certificate)?.display().to_string()));
+    let ca_file = host.write("s3-ca.pem", certificate)?.display().to_string();
+    server.kontiki(&format!("backup list {in_bucket} --backup-s3-ca-file {ca_file}"))?;
+    server.environment.push(("SSL_CERT_FILE", ca_file));
     server.start(&format!("server --cluster-init {flags} --backup-interval 1s --backup-retention 2"))?;
     wait_healthy(&server, 1, 0)?;
     let manual = create(&server)?;

@@ -3,6 +3,7 @@
 //! Set `KONTIKI_TEST_LOGS` to a directory to keep the machines' logs.
 
 mod autoscaler;
+mod backup_settings;
 mod backups;
 mod certificates;
 mod cpu_models;
@@ -39,6 +40,7 @@ const TESTS: &[(&str, Test)] = &[
     ("explicit_flags_get_clear_refusals_and_warnings", explicit_flags::limits),
     ("scheduler_and_controllers_run_standalone", standalone::scheduler_and_controllers),
     ("a_backup_restores_the_cluster_on_other_machines", backups::restore_from_directory),
+    ("s3_settings_serve_only_the_backups", backup_settings::isolation),
     ("certificates_renew_themselves", certificates::renewal),
     ("the_released_data_opens_and_its_flags_exist", released::data_and_flags),
     ("the_server_and_the_backup_of_0_2_0_open", released::server_and_backup_of_0_2_0),

@@ -5,7 +5,7 @@ use std::{
     fs,
     net::{IpAddr, UdpSocket},
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Stdio,
 };
 
 use anyhow::{Result, bail};
@@ -93,7 +93,13 @@ fn load_modules() -> String {
     if unlisted.is_empty() {
         return String::new();
     }
-    match Command::new("modprobe").arg("-a").args(unlisted).env("PATH", search_path()).stdin(Stdio::null()).output() {
+    match kontiki_host::environment::command("modprobe")
+        .arg("-a")
+        .args(unlisted)
+        .env("PATH", search_path())
+        .stdin(Stdio::null())
+        .output()
+    {
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; "),
         Err(error) => format!("run modprobe: {error}"),
     }

@@ -1,9 +1,6 @@
 //! Transient systemd slices for the cgroups of pods, named as Kubernetes names them and managed through `busctl`.
 
-use std::{
-    path::Path,
-    process::{Command, Stdio},
-};
+use std::{path::Path, process::Stdio};
 
 use anyhow::{Context, Result, ensure};
 
@@ -70,7 +67,7 @@ fn properties(version: Version, resources: &Resources) -> Vec<String> {
 }
 
 fn call(method: &str, signature: &str, arguments: &[String]) -> Result<()> {
-    let output = Command::new("busctl")
+    let output = kontiki_host::environment::command("busctl")
         .args([
             "--timeout=30",
             "call",

@@ -19,7 +19,7 @@ use std::{
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::{io::AsyncWriteExt, process::Command, time::Instant};
+use tokio::{io::AsyncWriteExt, time::Instant};
 
 pub use self::{
     configuration::Error,
@@ -172,7 +172,7 @@ impl Providers {
                 request["serviceAccountAnnotations"] = json!(account.annotations);
             }
         }
-        let mut command = Command::new(self.directory.join(&provider.name));
+        let mut command = kontiki_host::environment::async_command(self.directory.join(&provider.name));
         command.args(&provider.args).envs(provider.env.iter().map(|variable| (&variable.name, &variable.value)));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().map_err(|error| format!("cannot start the provider: {error}"))?;

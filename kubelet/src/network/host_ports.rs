@@ -10,7 +10,7 @@ use std::{
     fs,
     io::Write as _,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    process::{Command, Stdio},
+    process::Stdio,
 };
 
 use anyhow::{Context, Result, bail};
@@ -102,7 +102,7 @@ pub fn protect_loopback(load_balancers: Option<LoopbackRange>) -> Result<()> {
 
 /// Applies a ruleset with `nft`. Blocks.
 pub fn apply(ruleset: &str) -> Result<()> {
-    let mut child = Command::new("nft")
+    let mut child = kontiki_host::environment::command("nft")
         .args(["-f", "-"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
@@ -147,7 +147,7 @@ pub fn is_current([family, name]: [&str; 2], ruleset: &str) -> Result<bool> {
 
 /// Whether a chain, given by family, table and name, has a rule that contains `text`. Blocks.
 fn has_rule(chain: [&str; 3], text: &str) -> Result<bool> {
-    let output = Command::new("nft").args(["list", "chain"]).args(chain).output().context("start nft")?;
+    let output = kontiki_host::environment::command("nft").args(["list", "chain"]).args(chain).output().context("start nft")?;
     let error_text = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() && !error_text.contains("No such file or directory") {
         bail!("nft: {}", error_text.trim());
@@ -165,6 +165,8 @@ pub fn allow_loopback(host_interface: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::process::Command;
+
     use super::*;
     use crate::network::pod::tests::{at_a_node, run};
 

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use kontiki_api::field::FieldError;
 use regex::Regex;
 use serde_json::json;
-use tokio::{fs::File, io::AsyncReadExt, process::Command, time::timeout};
+use tokio::{fs::File, io::AsyncReadExt, time::timeout};
 
 use super::{
     Body, Query,
@@ -204,7 +204,8 @@ async fn file_of(directory: &Path, name: &str) -> Option<File> {
 
 /// The units that have journal entries, one per line; empty without journald.
 async fn known_to_journald() -> String {
-    let printed = Command::new("journalctl").args(["--field", "_SYSTEMD_UNIT"]).kill_on_drop(true).output();
+    let printed =
+        kontiki_host::environment::async_command("journalctl").args(["--field", "_SYSTEMD_UNIT"]).kill_on_drop(true).output();
     match timeout(JOURNALD_TIMEOUT, printed).await {
         Ok(Ok(listing)) if listing.status.success() => String::from_utf8_lossy(&listing.stdout).into_owned(),
         _ => String::new(),
@@ -212,7 +213,7 @@ async fn known_to_journald() -> String {
 }
 
 fn from_journald(wanted: &LogQuery) -> std::io::Result<Reader> {
-    let mut command = Command::new("journalctl");
+    let mut command = kontiki_host::environment::async_command("journalctl");
     command.args(wanted.arguments()).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn()?;
     let output = child.stdout.take().ok_or(std::io::ErrorKind::BrokenPipe)?;

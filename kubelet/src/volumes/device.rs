@@ -6,7 +6,7 @@ use std::{
     fs,
     os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
-    process::{Command, Output},
+    process::Output,
 };
 
 use nix::mount::{MsFlags, mount};
@@ -78,7 +78,7 @@ fn kind(device: &Path) -> Result<Option<String>, String> {
 }
 
 fn run(program: &str, options: &[&str], device: &Path) -> Result<Output, String> {
-    let output = Command::new(program).args(options).arg(device).output();
+    let output = kontiki_host::environment::command(program).args(options).arg(device).output();
     output.map_err(|error| format!("cannot run {program}, which this volume needs on the node: {error}"))
 }
 

@@ -14,7 +14,7 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::{NFSVolumeSource, PersistentVolume, Volume};
-use tokio::{process::Command, time::timeout};
+use tokio::time::timeout;
 
 use crate::mount_table;
 
@@ -76,7 +76,7 @@ impl Export {
     }
 
     async fn mount(&self, at: &Path) -> Result<(), String> {
-        let mut program = Command::new("mount");
+        let mut program = kontiki_host::environment::async_command("mount");
         // `--` prevents a server name from being parsed as an option.
         program.args(self.kind()).arg("--").arg(&self.source).arg(at).kill_on_drop(true);
         let late = |_| format!("mount of {} timed out", self.source);

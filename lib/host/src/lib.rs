@@ -1,5 +1,6 @@
 //! Helpers for what a process finds on its machine: files, standard output and the environment.
 
+pub mod environment;
 pub mod files;
 pub mod interruptible;
 pub mod kubeconfig_lock;

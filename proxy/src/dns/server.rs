@@ -15,10 +15,7 @@ use hickory_server::{
     zone_handler::MessageResponseBuilder,
 };
 use parking_lot::RwLock;
-use tokio::{
-    net::{TcpListener, UdpSocket},
-    process::Command,
-};
+use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -146,7 +143,10 @@ impl Server {
 
 /// Adds or deletes the DNS address on `lo`. All nodes have the same address, so each pod reaches its own node.
 async fn set_address(verb: &str, address: Ipv4Addr) -> Result<(), String> {
-    let output = Command::new("ip").args(["address", verb, &format!("{address}/32"), "dev", "lo"]).output().await;
+    let output = kontiki_host::environment::async_command("ip")
+        .args(["address", verb, &format!("{address}/32"), "dev", "lo"])
+        .output()
+        .await;
     let output = output.map_err(|error| format!("start ip (Debian and Ubuntu: apt-get install iproute2): {error}"))?;
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()) }
 }
@@ -241,6 +241,8 @@ mod tests {
         serialize::binary::{BinDecodable, BinDecoder},
     };
     use serde_json::json;
+
+    use tokio::process::Command;
 
     use super::*;
     use crate::{index::tests::index, nft::tests::in_a_namespace};

@@ -21,7 +21,6 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use tokio::{
     io::{AsyncWriteExt, Interest},
     net::{TcpListener, UdpSocket, UnixStream},
-    process::Command,
 };
 
 const SOCKET: &str = "dns.sock";
@@ -92,7 +91,7 @@ impl SocketHolder {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
         let mut program = fs::File::from(memfd_create("kontiki-sockets", MFdFlags::MFD_CLOEXEC)?);
         program.write_all(self.program)?;
-        let mut child = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()))
+        let mut child = kontiki_host::environment::async_command(format!("/proc/self/fd/{}", program.as_raw_fd()))
             .arg0("kontiki-sockets")
             .arg("--hold-sockets")
             .env_clear()

@@ -21,7 +21,6 @@ use nix::{
 use tokio::{
     io::AsyncReadExt,
     net::{TcpSocket, UnixStream},
-    process::Command,
     time::{Instant, sleep, timeout},
 };
 
@@ -112,7 +111,7 @@ impl Process {
     async fn start(&mut self) -> io::Result<()> {
         drop(fs::remove_file(&self.path));
         // This path is the agent's own build, even if an upgrade has replaced the file.
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = kontiki_host::environment::async_command("/proc/self/exe");
         command.arg0("kontiki").arg("node-ingress").arg(std::path::absolute(&self.path)?);
         command.env_clear().envs(std::env::var_os("KONTIKI_LOG").map(|filter| ("KONTIKI_LOG", filter)));
         let mut child = command.current_dir("/").process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;

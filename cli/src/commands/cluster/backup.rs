@@ -10,7 +10,10 @@ use kontiki_cluster::{
 use kontiki_host::output;
 
 use super::{Arguments, printable};
-use crate::commands::{runtime, server::DEFAULT_DATA_DIR};
+use crate::commands::{
+    runtime,
+    server::{DEFAULT_DATA_DIR, S3Flags},
+};
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -25,6 +28,8 @@ pub enum Command {
         /// List this directory or s3://BUCKET/PATH instead, which needs no cluster
         #[arg(long)]
         location: Option<Location>,
+        #[command(flatten)]
+        s3: S3Flags,
     },
     /// Restore a cluster from a backup, on this empty machine or with --local
     Restore(Restore),
@@ -34,6 +39,8 @@ pub enum Command {
 pub struct Restore {
     /// The backup: a file, or s3://BUCKET/PATH/NAME with the AWS_* variables
     backup: Location,
+    #[command(flatten)]
+    s3: S3Flags,
     /// File with the backup's secret: a copy of a server's DATA_DIR/server/backup-secret, or of its --backup-secret-file
     #[arg(long, value_name = "FILE", env = "KONTIKI_BACKUP_SECRET_FILE")]
     secret_file: PathBuf,
@@ -63,8 +70,9 @@ pub fn run(arguments: Arguments<Command>) -> Result<()> {
     runtime()?.block_on(async {
         match command {
             Command::Create { on } => create(&cluster()?, on.as_deref()).await,
-            Command::List { location: None } => list(&cluster()?).await,
-            Command::List { location: Some(location) } => {
+            Command::List { location: None, .. } => list(&cluster()?).await,
+            Command::List { location: Some(location), s3 } => {
+                let location = s3.apply(location)?;
                 ensure!(kubeconfig.is_none(), "--kubeconfig has no effect with --location");
                 ensure!(!matches!(&location, Location::Local(path) if !path.exists()), "{location} does not exist");
                 print_backups(location.list().await?.into_iter().map(|stored| (location.to_string(), stored)))
@@ -118,10 +126,11 @@ fn report_lost_revocations(time: impl std::fmt::Display) -> Result<()> {
 }
 
 async fn restore(flags: Restore) -> Result<()> {
+    let location = flags.s3.apply(flags.backup)?;
     if let Some(name) = &flags.local {
         kontiki_node::preflight::require_root()?;
         let (restored, previous) =
-            kontiki_local::restore::run(name, flags.backup, flags.secret_file, |step| eprintln!("{step}")).await?;
+            kontiki_local::restore::run(name, location, flags.secret_file, |step| eprintln!("{step}")).await?;
         output::line(format_args!("Restored cluster {name} as of {}.", restored.time))?;
         report_lost_revocations(restored.time)?;
         if let Some(previous) = previous {
@@ -130,7 +139,7 @@ async fn restore(flags: Restore) -> Result<()> {
         return output::line(format_args!("Start it with `kontiki up --name {name}` and its usual flags."));
     }
     let options = RestoreOptions {
-        backup: flags.backup,
+        backup: location,
         secret_file: flags.secret_file,
         data_dir: std::path::absolute(flags.data_dir).context("--data-dir")?,
         store_dir: flags.store_dir.map(std::path::absolute).transpose().context("--store-dir")?,

@@ -19,8 +19,8 @@ use kontiki_host::output;
 use kontiki_local::node_init::OUTPUT_IS_LOG;
 use kontiki_node::server;
 
-pub use self::flags::Arguments;
 use self::{autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags, flags::ClusterFlags, options::Identity};
+pub use self::{backup_flags::S3Flags, flags::Arguments};
 use super::{
     controller_flags::ControllerFlags,
     node_flags::{NodeFlags, until_sigpwr},
@@ -33,6 +33,7 @@ pub const DEFAULT_DATA_DIR: &str = install::DATA_DIR;
 /// Runs the server until SIGTERM or SIGINT.
 pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     super::start_logging();
+    arguments.backups.reserve_variables();
     if arguments.enable_gang_scheduling {
         ensure!(
             kontiki_api::gates::enable_gang_scheduling(),

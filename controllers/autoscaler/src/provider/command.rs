@@ -44,12 +44,8 @@ impl CommandProvider {
         let config = self.config.groups.iter().find(|config| config.name == group.name).context("unknown node group")?;
         // The name may come from the stored state, and must not look like an option or a path.
         ensure!(names::dns_subdomain(node).is_empty(), "invalid node name {node:?}");
-        let mut command = Command::new(&config.program);
-        // Do not pass the server's own settings, which include its join token, to the new agent.
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"KONTIKI_")) {
-            command.env_remove(name);
-        }
-        command.env_remove("NOTIFY_SOCKET").args(&config.arguments).args([verb, node]);
+        let mut command = kontiki_host::environment::async_command(&config.program);
+        command.args(&config.arguments).args([verb, node]);
         command.env("KONTIKI_NODE_GROUP", &group.name).env("KONTIKI_NODE_NAME", node);
         Ok((command, config))
     }

@@ -11,7 +11,7 @@ use std::{
     str::FromStr,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use kontiki_host::files::{SECRET, remove_if_exists};
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +57,14 @@ impl fmt::Display for Location {
 }
 
 impl Location {
+    /// Applies `--backup-s3-ca-file`, which only an S3 location can honour.
+    pub fn with_s3_ca_file(mut self, ca_file: Option<&Path>) -> Result<Self> {
+        let Some(path) = ca_file else { return Ok(self) };
+        let Self::S3(url) = &mut self else { bail!("--backup-s3-ca-file has no effect with {self}, which is not in S3") };
+        url.ca_file = Some(path.to_owned());
+        Ok(self)
+    }
+
     pub(super) fn check(&self) -> Result<()> {
         match self {
             Self::Local(path) => ensure!(!path.is_file(), "{self} is not a directory"),

@@ -4,14 +4,15 @@ use std::{
     fmt,
     fs::File,
     io::{Read, Write},
-    path::Path,
+    path::{Path, PathBuf},
     str::FromStr,
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
 use futures::TryStreamExt;
+use kontiki_host::environment::AWS_CA_BUNDLE;
 use object_store::{
-    ClientConfigKey, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
+    Certificate, ClientConfigKey, ClientOptions, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     path::Path as Key,
 };
@@ -26,6 +27,8 @@ const RETRIES_MAX: usize = 3;
 pub struct Url {
     bucket: String,
     key: Key,
+    /// CAs that verify the server, in addition to the system's. Overrides [`AWS_CA_BUNDLE`].
+    pub(super) ca_file: Option<PathBuf>,
 }
 
 impl FromStr for Url {
@@ -36,7 +39,7 @@ impl FromStr for Url {
         let (bucket, key) = text.split_once('/').unwrap_or((text, ""));
         let is_valid = !bucket.is_empty() && bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
         ensure!(is_valid && !key.contains('?'), "expected s3://BUCKET/PATH; other settings come from the AWS_* variables");
-        Ok(Self { bucket: bucket.to_owned(), key: Key::parse(key)? })
+        Ok(Self { bucket: bucket.to_owned(), key: Key::parse(key)?, ca_file: None })
     }
 }
 
@@ -48,8 +51,17 @@ impl fmt::Display for Url {
 }
 
 impl Url {
+    fn client_options(&self) -> Result<ClientOptions> {
+        let variable = || std::env::var_os(AWS_CA_BUNDLE).filter(|path| !path.is_empty()).map(PathBuf::from);
+        let Some(path) = self.ca_file.clone().or_else(variable) else { return Ok(ClientOptions::new()) };
+        let context = || format!("read the S3 server's CA from {}", path.display());
+        let certificates = Certificate::from_pem_bundle(&std::fs::read(&path).with_context(context)?).with_context(context)?;
+        ensure!(!certificates.is_empty(), "{}: the file has no PEM certificate", context());
+        Ok(certificates.into_iter().fold(ClientOptions::new(), ClientOptions::with_root_certificate))
+    }
+
     pub(super) fn client(&self) -> Result<AmazonS3> {
-        let mut builder = builder_from_env()
+        let mut builder = apply_environment(AmazonS3Builder::new().with_client_options(self.client_options()?))
             .with_bucket_name(&self.bucket)
             // Not every server implements `DeleteObjects`.
             .with_disable_bulk_delete(true)
@@ -119,19 +131,19 @@ impl Url {
 }
 
 /// Applies the `AWS_*` variables. Uploads carry a checksum, which Object Lock requires, unless `AWS_CHECKSUM_ALGORITHM` is `none`.
-fn builder_from_env() -> AmazonS3Builder {
+fn apply_environment(mut builder: AmazonS3Builder) -> AmazonS3Builder {
     const CHECKSUM: &str = "AWS_CHECKSUM_ALGORITHM";
+    let variables = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    for (name, value) in variables.filter(|(name, _)| name.starts_with("AWS_") && name != CHECKSUM) {
+        if let Ok(key) = name.to_ascii_lowercase().parse() {
+            builder = builder.with_config(key, value);
+        }
+    }
     match std::env::var(CHECKSUM).as_deref() {
-        Err(_) | Ok("") => AmazonS3Builder::from_env().with_checksum_algorithm(Checksum::SHA256),
-        // object_store rejects `none`, and a builder setting cannot be unset, so apply all other `AWS_*` variables to an empty
-        // builder.
-        Ok("none") => std::env::vars_os()
-            .filter_map(|(name, value)| {
-                let name = name.to_str().filter(|name| name.starts_with("AWS_") && *name != CHECKSUM)?;
-                Some((name.to_ascii_lowercase().parse::<AmazonS3ConfigKey>().ok()?, value.into_string().ok()?))
-            })
-            .fold(AmazonS3Builder::new(), |builder, (key, value)| builder.with_config(key, value)),
-        Ok(_) => AmazonS3Builder::from_env(),
+        Err(_) | Ok("") => builder.with_checksum_algorithm(Checksum::SHA256),
+        // object_store rejects this value.
+        Ok("none") => builder,
+        Ok(algorithm) => builder.with_config(AmazonS3ConfigKey::Checksum, algorithm),
     }
 }
 

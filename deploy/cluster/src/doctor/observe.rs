@@ -12,7 +12,6 @@ use std::{
 use flate2::read::GzDecoder;
 use kontiki_node::preflight::{self, Missing};
 use nix::libc;
-use tokio::process::Command;
 
 use super::{
     Options,
@@ -81,7 +80,7 @@ pub(super) fn list(directory: &str) -> Vec<String> {
 
 /// The trimmed standard output of a program that succeeds in time.
 pub(super) async fn output(program: &str, arguments: &[&str]) -> Option<String> {
-    let mut command = Command::new(program);
+    let mut command = kontiki_host::environment::async_command(program);
     command.args(arguments).env("PATH", preflight::search_path()).stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await.ok()?.ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())

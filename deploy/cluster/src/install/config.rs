@@ -36,7 +36,7 @@ pub(super) fn render(role: Role, settings: &Settings) -> Result<String> {
     Ok(format!("{header}\n{}", serde_norway::to_string(&map)?))
 }
 
-fn parse(text: &[u8]) -> Result<Settings> {
+pub(super) fn parse(text: &[u8]) -> Result<Settings> {
     let map: BTreeMap<String, Value> = serde_norway::from_slice(text)?;
     Ok(map.into_iter().map(|(name, value)| (name, value.as_str().map_or_else(|| value.to_string(), str::to_owned))).collect())
 }

@@ -139,6 +139,12 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<Change>> {
     let mut environment = Change::new(environment::path(role), SECRET, variables)?;
     // sudo drops most variables, so keep the existing file if none are set.
     environment.new = environment.new.or_else(|| environment.old.clone());
+    let previous = config.old.as_deref().and_then(|text| config::parse(text).ok()).unwrap_or_default();
+    ensure!(
+        !environment::exposes_s3_key(&previous, settings, environment.new.as_deref().unwrap_or_default()),
+        "without backups to S3, plugins would inherit their key; repeat --backup-location, or delete the AWS_* lines in {}",
+        environment.path.display()
+    );
     Ok(vec![
         config,
         environment,

@@ -13,7 +13,6 @@ use std::{
     io::Read,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
-    process::Command,
 };
 
 use anyhow::{Context, Result};
@@ -116,8 +115,8 @@ pub fn exec(paths: &Paths, node: &str) -> Result<()> {
     write_atomically(Path::new(config::FILE), text.as_bytes(), SECRET)?;
     // Clear the signal mask, or containers would inherit the signals that the init blocks.
     SigSet::empty().thread_set_mask().context("unblock signals")?;
-    let mut command = Command::new(&programs.containerd);
-    command.args(["--config", config::FILE]).env("PATH", programs.search_path()).env_remove("NOTIFY_SOCKET");
+    let mut command = kontiki_host::environment::command(&programs.containerd);
+    command.args(["--config", config::FILE]).env("PATH", programs.search_path());
     let error = command.envs(["HTTP_PROXY", "HTTPS_PROXY"].map(|name| (name, egress::image_proxy()))).exec();
     Err(error).with_context(|| format!("run {}", programs.containerd.display()))
 }

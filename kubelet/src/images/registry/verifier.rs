@@ -49,7 +49,7 @@ struct Verifier {
 impl Verifier {
     fn trusted(&self) -> &(Vec<CertificateDer<'static>>, RootCertStore) {
         self.trusted.get_or_init(|| {
-            let system = rustls_native_certs::load_native_certs();
+            let system = kontiki_host::environment::trusted_cas();
             if system.certs.is_empty() && self.configured.is_empty() {
                 tracing::warn!(errors = ?system.errors, "the system has no CA certificates; install ca-certificates");
             }

@@ -14,10 +14,7 @@ use nix::{
     unistd::Pid,
 };
 use serde_json::Value;
-use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
-    process::Command,
-};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// Maximum length of a plugin's error text in an event or a condition.
@@ -51,8 +48,7 @@ impl Invocation<'_> {
 
     async fn execute(&self, kind: &str, input: &Value) -> Result<Vec<u8>> {
         let program = find(self.bin_dirs, kind)?;
-        let mut child = Command::new(&program)
-            .env_remove("KONTIKI_TOKEN")
+        let mut child = kontiki_host::environment::async_command(&program)
             .env("CNI_COMMAND", self.command)
             .env("CNI_PATH", std::env::join_paths(self.bin_dirs)?)
             .envs(self.environment.iter().cloned())

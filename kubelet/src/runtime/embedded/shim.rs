@@ -16,10 +16,7 @@ use kontiki_shim::{
     frame,
     protocol::{ContainerStatus, READY, Reply, Request, SETTINGS, SOCKET, Settings},
 };
-use tokio::{
-    io::{AsyncBufReadExt, AsyncReadExt, BufReader},
-    process::Command,
-};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 
 use crate::open_files;
 
@@ -56,7 +53,7 @@ impl Shim {
         // Append mode, because the shim truncates the log when it grows too large.
         let log = fs::File::options().append(true).create(true).open(self.directory.join("shim.log"));
         let log = log.context("create the shim's log")?;
-        let mut child = Command::new(program)
+        let mut child = kontiki_host::environment::async_command(program)
             .arg(&self.directory)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
