@@ -10,7 +10,7 @@ outside_server=https://$gateway:7443
 # The unit pulls in systemd's wait for the network, and dpkg keeps records. Neither belongs to Kontiki. The state is recorded
 # with the package installed, so its binary is checked separately.
 system_leftovers="$allowed_leftovers"'|wait-online\.service$|^file /var/lib/dpkg/|^file /usr/bin/kontiki$'
-kept_data='|^file /(etc/kontiki(/server\.yaml)?$|var/lib/kontiki|var/log/(pods|containers))'
+kept_data='|^file /(etc/kontiki(/server\.yaml|/member-[0-9a-f]+\.json)?$|var/lib/kontiki|var/log/(pods|containers))'
 
 # Compression would only cost time under emulation.
 build_package() {
@@ -51,6 +51,7 @@ failed_installation_is_undone() {
 
 server_is_installed() {
   prints "kontiki install server --join https://$vip:6443 --token K1\..*kontiki install agent --join" guest "$install_server"
+  prints '/var/lib/kontiki/server/store' guest 'systemctl show --value --property=RequiresMountsFor kontiki-server'
   prints '^600$' guest 'stat -c %a /etc/kontiki/server.yaml'
   prints '^(/usr)?/lib/' guest 'systemctl show --value --property=FragmentPath kontiki-server'
   guest 'cat /etc/kontiki/admin.kubeconfig' >"$work/kubeconfig"

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::host::Host;
+use nix::sys::signal::Signal;
 
 use crate::{explicit::Explicit, wait};
 
@@ -19,7 +20,11 @@ pub fn limits(host: &Host) -> Result<()> {
 
     // A member that has lost its persisted Raft vote must not rejoin with its old ID.
     let rejoin = format!("{} --initial-cluster-state existing", cluster.server_line(2));
+    let restart = cluster.server_line(2);
     let wiped = &mut cluster.servers[2];
+    wiped.stop(Signal::SIGKILL)?;
+    wiped.shell("mount -t tmpfs tmpfs /var/lib/kontiki")?;
+    wiped.fails(&restart, "/var/lib/kontiki/store holds none of its data")?;
     wiped.lose_disk()?;
     wiped.boot()?;
     wiped.fails(&rejoin, "has already been bootstrapped, but its data is missing")

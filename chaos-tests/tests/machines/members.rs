@@ -83,6 +83,39 @@ fn change_members(servers: &mut [Machine<'_>; 3], join: &str, kubectl: &Kubectl)
     survivor.fails(&format!("member remove {}", survivor.name), "is the cluster's only server")
 }
 
+/// Mounts an empty file system over the data directory, like the mount point of a missing disk.
+const HIDE_DATA: &str = "mount -t tmpfs tmpfs /var/lib/kontiki";
+
+pub fn missing_data(host: &Host) -> Result<()> {
+    const START: &str = "server --cluster-init --disable-agent";
+    const REFUSAL: &str = "/var/lib/kontiki holds none of its data";
+    let mut server = Machine::new(host, "s1", 1)?;
+    init(&mut server, "--disable-agent")?;
+    let kubectl = server.kubectl()?;
+    kubectl.run(&["create", "configmap", "ledger"])?;
+    server.stop(Signal::SIGKILL)?;
+    let kubeconfig = fs::read(server.kubeconfig())?;
+    server.shell(HIDE_DATA)?;
+    server.fails(START, REFUSAL)?;
+    server.fails(&format!("{START} --write-kubeconfig /var/lib/kontiki/config"), REFUSAL)?;
+    // Version 0.3.0 leaves only its kubeconfig.
+    server.shell("rm /etc/kontiki/member-*")?;
+    server.fails(START, REFUSAL)?;
+    ensure!(server.shell("ls -A /var/lib/kontiki")?.is_empty() && fs::read(server.kubeconfig())? == kubeconfig);
+    server.shell("umount /var/lib/kontiki")?;
+    server.start(START)?;
+    wait("the server has its data", || kubectl.get(&["configmap", "ledger"]))?;
+    server.stop(Signal::SIGKILL)?;
+
+    server.shell(HIDE_DATA)?;
+    let refusal = format!("{:#}", server.kontiki(START).err().context("the server has started")?);
+    server.shell(refusal.split_once("first run: ").context("no command")?.1)?;
+    server.start(START)?;
+    let listed = wait("a new cluster serves", || kubectl.run(&["get", "configmaps"]))?;
+    ensure!(!listed.contains("ledger"), "{listed}");
+    Ok(())
+}
+
 pub fn reset(host: &Host) -> Result<()> {
     let ([mut first, mut second, mut survivor], join) = three_servers(host, "")?;
     let kubectl = survivor.kubectl()?;

@@ -33,6 +33,7 @@ const TESTS: &[(&str, Test)] = &[
     ("doctor_reports_port_conflicts_but_not_a_running_node", preflight::doctor),
     ("servers_are_replaced_and_removed_without_losing_a_write", members::replace_and_remove),
     ("simulated_nodes_stay_ready_when_the_leader_is_killed", scale::leader_killed),
+    ("server_without_its_data_forms_no_new_cluster", members::missing_data),
     ("a_reset_recovers_from_a_lost_quorum", members::reset),
     ("the_encryption_key_is_rotated_through_interruptions", secrets::rotation),
     ("the_autoscaler_runs_a_command_for_each_machine", autoscaler::command),

@@ -115,7 +115,10 @@ fn edited_key(host: &Host) -> Result<()> {
     run(host, "down --keep-data")?;
     fs::remove_file(&file)?;
     run(host, "up")?;
-    run(host, "get secret kept").map(drop)
+    run(host, "get secret kept")?;
+    run(host, "down --keep-data")?;
+    wipe(host, "server-1")?;
+    contains(&refused(host, "up")?, "has its data; put")
 }
 
 fn no_token_outlives_a_join(host: &Host) -> Result<()> {
@@ -124,10 +127,15 @@ fn no_token_outlives_a_join(host: &Host) -> Result<()> {
     // The first server creates two tokens that are valid for a day, and discards their secrets.
     let tokens = run(host, "token list")?;
     ensure!(tokens.lines().count() == 3 && !tokens.contains("never"), "{tokens}");
-    run(host, "node stop server-3")?;
-    ["server", "store"].iter().try_for_each(|part| fs::remove_dir_all(host.state().join("nodes/server-3").join(part)))?;
-    run(host, "node start server-3")?;
+    run(host, "node stop server-1")?;
+    wipe(host, "server-1")?;
+    run(host, "node start server-1")?;
     wait("the wiped server joins again", || run(host, "status")).map(drop)
+}
+
+fn wipe(host: &Host, server: &str) -> Result<()> {
+    let directory = host.state().join("nodes").join(server);
+    Ok(["server", "store"].iter().try_for_each(|part| fs::remove_dir_all(directory.join(part)))?)
 }
 
 /// Simulates 32 CPUs with `TOKIO_WORKER_THREADS`, which overrides the size of Tokio's runtimes.

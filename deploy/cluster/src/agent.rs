@@ -159,6 +159,7 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
         }
         None => join(&options, &pki, machine::name(options.name.as_deref())?, &addresses).await?,
     };
+    crate::install::update_mount_dependency(Role::Agent);
     Ok(Enrolled {
         state: StateFile::save(&options.data_dir, state)?,
         options,

@@ -22,6 +22,7 @@ pub mod install;
 pub mod join_client;
 mod keys;
 mod machine;
+mod marker;
 pub mod operator;
 pub mod protocol;
 mod records;

@@ -99,6 +99,8 @@ pub fn readmit(cluster: &str, node: &str) -> Result<()> {
     }
     let change = Change::begin(cluster)?;
     let server = change.ready_server(&node)?;
+    // The settings of the server that created the cluster would create another one.
+    provision::update_nodes(&paths, &change.spec, None, &change.lock)?;
     join::assign_names(&paths, &spec, &server, vec![node.clone()])?;
     join::issue_token(&paths, &server, vec![node])
 }

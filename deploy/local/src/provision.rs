@@ -80,7 +80,7 @@ pub(super) fn remove_node(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Res
 }
 
 /// Rewrites each node's files that list other nodes, then writes the spec. A node picks up the changes at its next start.
-fn update_nodes(paths: &Paths, spec: &ClusterSpec, except: Option<&Node>, held: &Lock) -> Result<()> {
+pub(super) fn update_nodes(paths: &Paths, spec: &ClusterSpec, except: Option<&Node>, held: &Lock) -> Result<()> {
     let keys = sync_keys(paths, spec, held)?;
     for node in spec.nodes().iter().filter(|node| Some(*node) != except) {
         provision_node(paths, spec, node, join::entry_server(paths, spec, node).as_ref(), &keys)?;

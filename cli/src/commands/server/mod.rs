@@ -58,8 +58,14 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     flags.refuse::<NodeFlags>("requires --cluster-init or --join; with explicit certificates, give it to `kontiki agent`")?;
     runtime.block_on(async {
         let cancel = super::until_signal()?;
-        Box::pin(server::run(options::server(arguments, options::explicit_identity(arguments)?, flags.all.clone())?, cancel))
-            .await
+        let options = options::server(arguments, options::explicit_identity(arguments)?, flags.all.clone())?;
+        // A local node with explicit certificates may share the host's /etc, where `kontiki down` would not remove a marker.
+        let is_local_node = std::env::var_os(OUTPUT_IS_LOG).is_some();
+        if is_local_node {
+            Box::pin(server::run(options, cancel)).await
+        } else {
+            Box::pin(cluster::server::run_explicit(options, cancel)).await
+        }
     })
 }
 

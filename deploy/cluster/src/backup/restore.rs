@@ -24,7 +24,9 @@ use super::{
 use crate::{
     admission,
     join_client::{self, ServerUrl},
-    keys, machine, protocol,
+    keys, machine,
+    marker::Marker,
+    protocol,
     settings::Settings,
     state::{Phase, State, StateFile},
 };
@@ -68,7 +70,12 @@ pub struct Restored {
 pub async fn restore(options: &RestoreOptions, on_step: impl Fn(&str)) -> Result<Restored> {
     let address = options.address.map_or_else(|| machine::default_address(None, "--advertise-address"), Ok)?;
     ensure!(machine::local_addresses()?.contains(&address), "this machine does not have the address {address}");
-    restore_server(options, address, check_stopped, on_step).await
+    let restored = restore_server(options, address, check_stopped, &on_step).await?;
+    // The server's first start writes the marker too, but the machine may boot without the disk before that.
+    if let Err(error) = Marker::new(&options.data_dir, None).save() {
+        on_step(&format!("Ignoring an error: {error:#}"));
+    }
+    Ok(restored)
 }
 
 /// Like [`restore`], for a server on an isolated network, where it cannot conflict with the backup's cluster.

@@ -9,6 +9,7 @@ mod command;
 mod config;
 mod containers;
 mod environment;
+mod mount_dependency;
 mod mounts;
 mod network;
 mod purge;
@@ -28,6 +29,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 pub use kontiki_node::DATA_DIR;
 
+pub(crate) use self::mount_dependency::update_mount_dependency;
 pub use self::{
     config::{AGENT_DATA_DIR, LOG_DIR, RUN_DIR, Settings},
     setup::{Installed, NewCluster, install},

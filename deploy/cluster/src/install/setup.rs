@@ -13,7 +13,7 @@ use kontiki_node::{files, preflight};
 use super::{
     Progress,
     config::{self, Layout, Settings},
-    environment, read_optional,
+    environment, mount_dependency, read_optional,
     ready::{self, Outcome},
     service,
     unit::{self, Status},
@@ -150,6 +150,7 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<Change>> {
         environment,
         Change::new(unit::PRIVATE_PROGRAM.into(), EXECUTABLE, copy)?,
         Change::new(unit::path(role), PUBLIC, (!is_packaged).then_some(text))?,
+        Change::new(mount_dependency::path(role), PUBLIC, Some(mount_dependency::render(&Layout::new(role, settings)).into()))?,
     ])
 }
 
@@ -170,6 +171,7 @@ async fn revert(role: Role, changes: &[Change], before: Status) -> Result<()> {
     service::set_enabled(role, before.is_enabled).await?;
     changes.iter().try_for_each(|change| change.write(change.old.as_deref()))?;
     Path::new(unit::PRIVATE_PROGRAM).parent().into_iter().for_each(super::remove_if_empty);
+    mount_dependency::path(role).parent().into_iter().for_each(super::remove_if_empty);
     service::reload_units().await?;
     if before.is_active { service::start(role).await } else { Ok(()) }
 }

@@ -21,11 +21,11 @@ use kontiki_node::agent::{HEALTH_PORT, detection};
 use super::{
     Progress,
     config::{self, Layout},
-    containers, file_name, list, mounts,
+    containers, file_name, list, mount_dependency, mounts,
     network::{self, Owned},
     purge, read_optional, remove_if_empty, service, unit,
 };
-use crate::{protocol::Role, state::State};
+use crate::{marker::Marker, operator, protocol::Role, state::State};
 
 /// A service that was removed.
 pub struct Uninstalled {
@@ -76,6 +76,7 @@ async fn remove(layout: &Layout, purge: bool, progress: Progress) -> Result<Unin
     }
     remove_unit(layout.role).await?;
     if layout.role == Role::Server {
+        update_marker(layout, state.is_some(), purge, progress)?;
         remove_kubeconfig(layout)?;
     }
     let kept = if purge {
@@ -145,10 +146,28 @@ async fn remove_unit(role: Role) -> Result<()> {
     if read_optional(&unit::path(role))?.is_some_and(|text| unit::is_generated(&text)) {
         remove_if_exists(&unit::path(role))?;
     }
+    mount_dependency::remove(role)?;
     let program = Path::new(unit::PRIVATE_PROGRAM);
     remove_if_exists(program)?;
     program.parent().into_iter().for_each(remove_if_empty);
     service::reload_units().await
+}
+
+/// Only a purge lets the machine create a new cluster. It does so also without the data, as after the loss of a disk.
+fn update_marker(layout: &Layout, has_state: bool, purge: bool, progress: Progress) -> Result<()> {
+    let marker = Marker::new(&layout.data_dir, Some(&layout.kubeconfig));
+    if !purge {
+        // An older version has written no marker. A full disk must not prevent the removal.
+        if has_state && let Err(error) = marker.save() {
+            progress(&format!("Ignoring an error: {error:#}"));
+        }
+        return Ok(());
+    }
+    if !has_state && operator::is_admin_kubeconfig(&layout.kubeconfig) {
+        progress(&format!("{} holds no server. Data on a disk that is not mounted is not deleted.", layout.data_dir.display()));
+        remove_if_exists(&layout.kubeconfig)?;
+    }
+    marker.remove()
 }
 
 /// Deletes the kubeconfig if it refers only to this cluster. The server regenerates it on every start.

@@ -6,7 +6,7 @@ use crate::protocol::Role;
 
 /// `tools/dist.sh` fills in the same template.
 const TEMPLATE: &str = include_str!("kontiki.service");
-const MARKER: &str = "# Part of Kontiki:";
+pub(super) const MARKER: &str = "# Part of Kontiki:";
 /// Path to which the binary is copied if it is not in a system directory.
 pub(super) const PRIVATE_PROGRAM: &str = "/usr/local/lib/kontiki/kontiki";
 const SYSTEM_DIRECTORIES: [&str; 5] = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin", "/opt/bin"];

@@ -7,6 +7,7 @@ use kontiki_api::kubeconfig::{self, User};
 use kontiki_client::Client;
 use kontiki_node::{files, kubeconfig::CurrentContext};
 use kontiki_pki::Pair;
+use serde::Deserialize;
 use serde_json::json;
 
 /// Where a server writes the admin kubeconfig by default.
@@ -73,6 +74,21 @@ fn known_servers(kubeconfig: &[u8], url: &str) -> Option<Vec<String>> {
     let entry = kubeconfig["clusters"].as_array()?.iter().find(|entry| entry["cluster"]["server"] == url)?;
     let extension = entry["cluster"]["extensions"].as_array()?.iter().find(|one| one["name"] == SERVERS_EXTENSION)?;
     serde_json::from_value(extension["extension"]["urls"].clone()).ok()
+}
+
+/// Whether a file is an admin kubeconfig as a server writes it, and holds nothing else.
+pub(crate) fn is_admin_kubeconfig(path: &Path) -> bool {
+    #[derive(Deserialize)]
+    struct Entry {
+        name: String,
+    }
+    #[derive(Deserialize)]
+    struct Names {
+        clusters: [Entry; 1],
+        users: [Entry; 1],
+    }
+    let names = std::fs::read(path).ok().and_then(|text| serde_norway::from_slice::<Names>(&text).ok());
+    names.is_some_and(|names| names.clusters[0].name == NAME && names.users[0].name == crate::revocation::ADMIN_USER)
 }
 
 /// A self-contained kubeconfig for one user with a client certificate.

@@ -20,8 +20,8 @@ use kontiki_client::{Client, ListParams};
 use serde_json::Value;
 use tokio::time::Instant;
 
-pub(super) use self::connection::kubeconfig_text;
 pub use self::connection::{ADMIN_KUBECONFIG, Cluster, find_kubeconfig};
+pub(super) use self::connection::{is_admin_kubeconfig, kubeconfig_text};
 pub use super::records::{NodeRecord, OneTime, TokenRecord};
 use crate::{
     protocol::{self, Info, Member, Role},

@@ -32,6 +32,10 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
         machine::check_can_run_pods()?;
     }
     let directory = options.directory();
+    // Check before locking, which would create files in an empty mount point.
+    if options.join.is_none() && State::read(&directory)?.is_none() {
+        options.marker().check_can_create()?;
+    }
     let lock = machine::lock_directory(&directory)?;
     exclusion::check(&directory)?;
     let state = match (State::read(&directory)?, &options.join) {
@@ -46,10 +50,12 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
         (None, Some(cluster)) => join(&options, cluster).await?,
     };
     create_directory(&directory.join("manifests"))?;
-    finish(options, state, lock)
+    let enrolled = finish(options, state, lock)?;
+    crate::install::update_mount_dependency(Role::Server);
+    Ok(enrolled)
 }
 
-fn has_data(entries: std::fs::ReadDir) -> bool {
+pub(super) fn has_data(entries: std::fs::ReadDir) -> bool {
     entries.flatten().any(|entry| entry.file_name() != "lost+found")
 }
 
@@ -76,6 +82,7 @@ pub(super) fn finish(options: Options, mut state: State, lock: std::fs::File) ->
         _lock: lock,
     };
     enrolled.sign_certificates()?;
+    enrolled.options.marker().save().context("record that this machine belongs to a cluster")?;
     Ok(enrolled)
 }
 

@@ -96,7 +96,7 @@ async fn ensure_added(server: &Enrolled) -> Result<()> {
         (Phase::Resetting, _) => bail!("a reset of this server was interrupted; run `kontiki server --cluster-reset` again"),
         (Phase::Creating, _) | (Phase::Member, Some(_)) => return Ok(()),
         (Phase::Member, None) if state.other_servers().is_empty() => bail!(
-            "{} is missing and no other server has a copy; restore it, or delete {} to start an empty cluster",
+            "{} is missing and no other server has a copy; mount its disk, or move {} away and restore a backup",
             directory.display(),
             server.options.directory().display()
         ),

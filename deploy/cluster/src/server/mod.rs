@@ -7,6 +7,7 @@
 mod credentials;
 mod enrollment;
 mod exclusion;
+mod explicit;
 mod membership;
 mod reset;
 
@@ -28,13 +29,14 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::membership::check_epoch;
-pub use self::{enrollment::enroll, reset::reset};
+pub use self::{enrollment::enroll, explicit::run_explicit, reset::reset};
 use crate::{
     agent::Identity,
     autoscaler, backup,
     certificates::Validity,
     encryption,
     join_client::Join,
+    marker::Marker,
     protocol,
     routes::{PUBLIC_PATHS, Routes},
     settings::{Requested, Settings},
@@ -105,6 +107,10 @@ impl Options {
 
     pub(super) fn pki(&self) -> PathBuf {
         self.directory().join("pki")
+    }
+
+    fn marker(&self) -> Marker {
+        Marker::new(&self.data_dir, Some(&self.kubeconfig))
     }
 
     pub(super) fn store_directory(&self) -> PathBuf {

@@ -1,6 +1,6 @@
 //! The identity settings of a node that creates or joins its cluster, as a real machine does.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
 use serde_json::json;
 
@@ -25,6 +25,14 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&
         return Ok(Identity { agent: membership, server: None });
     }
     if entry.is_none() && !join::has_joined(paths, node) {
+        // A server writes its admin kubeconfig, which is outside its data, only after it has become a member.
+        ensure!(
+            !paths.admin_kubeconfig(&node.name).exists(),
+            "no server of cluster {0} has its data; put {1} back, or use `kontiki backup restore --local {0}`. To create a new, \
+             empty cluster instead, first run `kontiki down --name {0}`",
+            spec.name,
+            join::state_directory(paths, node).display()
+        );
         seed_keys(paths, node, keys)?;
         // The nodes share a bridge, so a tunnel would only add overhead.
         membership["pod-network"] = "direct".into();

@@ -60,13 +60,7 @@ pub struct Credentials {
 ///
 /// Every file is read before the store starts, so an invalid file leaves the data directory untouched.
 pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
-    let member = prepare(options)?.start_store().await?;
-    let kv = Arc::new(member.store.clone());
-    let api = Box::pin(member.start_api(kv, &cancel)).await?;
-    if api.serve(&cancel).await? == Exit::Removed {
-        tracing::warn!("this member was permanently removed from the store; shutting down");
-    }
-    Ok(())
+    prepare(options)?.start_store().await?.run(cancel).await
 }
 
 /// A server whose files have been read.
@@ -102,6 +96,16 @@ pub struct Member {
 }
 
 impl Member {
+    /// The part of [`run`] that follows the start of the store.
+    pub async fn run(self, cancel: CancellationToken) -> Result<()> {
+        let kv = Arc::new(self.store.clone());
+        let api = Box::pin(self.start_api(kv, &cancel)).await?;
+        if api.serve(&cancel).await? == Exit::Removed {
+            tracing::warn!("this member was permanently removed from the store; shutting down");
+        }
+        Ok(())
+    }
+
     /// Starts the API server, the controllers and the scheduler. The API server accesses the store through `kv`.
     pub async fn start_api(self, kv: Arc<dyn Kv>, cancel: &CancellationToken) -> Result<Started> {
         let store = self.store;
