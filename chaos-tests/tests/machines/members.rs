@@ -120,6 +120,7 @@ pub fn reset(host: &Host) -> Result<()> {
     let ([mut first, mut second, mut survivor], join) = three_servers(host, "")?;
     let kubectl = survivor.kubectl()?;
     kubectl.run(&["create", "secret", "generic", "kept", "--from-literal=key=value"])?;
+    wait("s1 has recorded its name", || kubectl.get(&["secret", "-n", "kube-system", "kontiki-node-s1"]))?;
     survivor.fails("server --cluster-reset", "another kontiki process is using")?;
     wait("the survivor has recorded the server that joined beside it", || {
         ensure!(fs::read_to_string(survivor.data("server/node.json"))?.contains("\"192.0.2.2\""));
@@ -137,6 +138,7 @@ pub fn reset(host: &Host) -> Result<()> {
     survivor.start(&join)?;
     wait_healthy(&survivor, 1, 0)?;
     ensure!(kubectl.get(&["secret", "kept"])?["data"]["key"] == "dmFsdWU=");
+    survivor.kontiki("member remove s1")?;
 
     // The two former members still form a quorum of the old cluster. Initially, block them from reaching the survivor.
     survivor.shell("iptables -A INPUT -m iprange --src-range 192.0.2.1-192.0.2.2 -j DROP")?;

@@ -9,6 +9,7 @@ mod certificates;
 mod cpu_models;
 mod explicit_flags;
 mod forming;
+mod member_removal;
 mod members;
 mod preflight;
 mod refusals;
@@ -32,6 +33,7 @@ const TESTS: &[(&str, Test)] = &[
     ("a_node_refuses_to_start_without_a_cgroup_controller", preflight::missing_controllers),
     ("doctor_reports_port_conflicts_but_not_a_running_node", preflight::doctor),
     ("servers_are_replaced_and_removed_without_losing_a_write", members::replace_and_remove),
+    ("member_removal_completes_through_any_server", member_removal::through_any_server),
     ("simulated_nodes_stay_ready_when_the_leader_is_killed", scale::leader_killed),
     ("server_without_its_data_forms_no_new_cluster", members::missing_data),
     ("a_reset_recovers_from_a_lost_quorum", members::reset),

@@ -130,7 +130,13 @@ fn no_token_outlives_a_join(host: &Host) -> Result<()> {
     run(host, "node stop server-1")?;
     wipe(host, "server-1")?;
     run(host, "node start server-1")?;
-    wait("the wiped server joins again", || run(host, "status")).map(drop)
+    wait("the wiped server joins again", || run(host, "status"))?;
+
+    // From the host, only the API port is reachable, and it may lead to server-1.
+    run(host, "member remove server-1")?;
+    let nodes = wait("the API responds", || run(host, "get nodes -o name"))?;
+    ensure!(!nodes.contains("server-1"), "{nodes}");
+    run(host, "node remove server-1").map(drop)
 }
 
 fn wipe(host: &Host, server: &str) -> Result<()> {

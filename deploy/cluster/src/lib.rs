@@ -26,6 +26,7 @@ mod marker;
 pub mod operator;
 pub mod protocol;
 mod records;
+mod removal;
 pub mod revocation;
 mod routes;
 pub mod server;

@@ -21,7 +21,7 @@ pub const JOIN: &str = "/kontiki/v1/join";
 /// `POST`: takes a [`NodeIdentity`] and returns an [`Issued`] certificate.
 pub const RENEW: &str = "/kontiki/v1/renew";
 /// `GET`: lists the [`Member`]s. `POST`: takes an [`AddMember`] and returns [`MemberAdded`]. `DELETE` with `/NAME` or `/ID`
-/// appended: removes that member.
+/// appended: removes that member and its Node, and can be repeated.
 pub const MEMBERS: &str = "/kontiki/v1/members";
 /// `GET`: returns the latest [`KeyRotation`]. `POST`: starts a rotation unless one is in progress, and returns the current
 /// rotation.
@@ -207,6 +207,14 @@ pub struct Member {
     pub is_learner: bool,
     /// Absent if the server did not respond or was not queried.
     pub status: Option<ServerStatus>,
+}
+
+impl Member {
+    /// Whether `wanted` is the member's name or its hexadecimal ID.
+    #[must_use]
+    pub fn matches(&self, wanted: &str) -> bool {
+        !wanted.is_empty() && (self.name == wanted || format!("{:x}", self.id) == wanted)
+    }
 }
 
 /// A server's self-reported status.

@@ -24,12 +24,15 @@ pub use self::connection::{ADMIN_KUBECONFIG, Cluster, find_kubeconfig};
 pub(super) use self::connection::{is_admin_kubeconfig, kubeconfig_text};
 pub use super::records::{NodeRecord, OneTime, TokenRecord};
 use crate::{
+    machine,
     protocol::{self, Info, Member, Role},
     records::{self, Rotation},
     token::{self, Token},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the removal of a member is retried. It covers an election after a server has failed.
+const REMOVAL_RETRY_PERIOD: Duration = Duration::from_secs(10);
 
 pub(super) async fn create_token(
     client: &Client,
@@ -92,23 +95,36 @@ impl Cluster {
     }
 
     /// Removes a member, given by name or hexadecimal ID, and its Node. Fails if the cluster would lose quorum. Returns the
-    /// volumes on its disk, which become unavailable to their PVCs.
+    /// volumes on its disk, which become unavailable to their PVCs. Can be repeated.
     pub async fn remove_member(&self, wanted: &str) -> Result<Vec<NodeVolume>> {
         ensure!(!wanted.trim().is_empty(), "the member's name is empty");
         let members = self.members().await?;
-        let member = members.iter().find(|member| member.name == wanted || format!("{:x}", member.id) == wanted);
-        let member = member.with_context(|| format!("the cluster has no member {wanted}; `kontiki member list` shows them"))?;
-        // Send the request to a different server, because the removed server stops as soon as it is removed.
-        let others = members.iter().filter(|other| other.id != member.id && other.status.is_some());
+        let member = members.iter().find(|member| member.matches(wanted));
+        // Prefer a different server: one of version 0.3.0 or earlier cannot complete its own removal.
+        let others = members.iter().filter(|other| !other.matches(wanted) && other.status.is_some());
         let client = self.client_of(others.map(|other| other.url.clone()).chain([self.url.clone()]).collect())?;
-        let volumes = match member.name.as_str() {
+        let unknown = || format!("the cluster has no member {wanted}; `kontiki member list` shows them");
+        ensure!(member.is_some() || machine::check_name(wanted).is_ok(), unknown());
+        let volumes = match member.map_or(wanted, |member| &member.name) {
             "" => Vec::new(),
             name => kontiki_autoscaler::volumes::on_node(&client, name)
                 .await
                 .context("cannot check the member's volumes; see `kontiki status`")?,
         };
-        client.request(Method::DELETE, format!("{}/{:x}", protocol::MEMBERS, member.id), "", Bytes::new()).await?;
-        Ok(volumes)
+        // With the ID, a retry cannot remove a server that has taken the name meanwhile.
+        let target = member.map_or_else(|| wanted.to_owned(), |member| format!("{:x}", member.id));
+        let deadline = Instant::now() + REMOVAL_RETRY_PERIOD;
+        loop {
+            match client.request(Method::DELETE, format!("{}/{target}", protocol::MEMBERS), "", Bytes::new()).await {
+                Ok(_) => return Ok(volumes),
+                Err(error) if error.is_not_found() => bail!(unknown()),
+                Err(error) if error.status().is_some_and(|status| status.code < 500) => return Err(error.into()),
+                Err(error) if Instant::now() >= deadline => {
+                    bail!("{error}; the removal may be under way: run `kontiki member remove {wanted}` again to confirm it")
+                }
+                Err(_) => kontiki_node::sleep_with_jitter(POLL_INTERVAL).await,
+            }
+        }
     }
 
     /// The volumes whose data is stored on a node.

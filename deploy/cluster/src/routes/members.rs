@@ -1,23 +1,19 @@
-//! Lists, adds and removes the members of the store.
+//! Lists and adds the members of the store.
 
-use std::{net::IpAddr, time::Duration};
+use std::net::IpAddr;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use kontiki_api::{resources::NODES, status::Status};
-use kontiki_client::DeleteOptions;
+use kontiki_api::status::Status;
 use kontiki_proto::kontiki::store::v1::change_membership_request::Change;
-use kontiki_store::{error::Error, kv::Kv, service::members::HEALTHY_AFTER};
-use tokio::time::Instant;
+use kontiki_store::{error::Error, kv::Kv};
 
 use super::{PROBE_TIMEOUT, Routes, denied, is_listening, unavailable};
 use crate::{
-    admission, expulsion,
+    admission,
     protocol::{self, AddMember, Member, MemberAdded, ServerStatus},
     server::Running,
 };
-
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The member list from this server's local store state, sorted by name and without statuses.
 pub(crate) fn of_store(running: &Running) -> Vec<Member> {
@@ -34,7 +30,7 @@ pub(crate) fn of_store(running: &Running) -> Vec<Member> {
 
 impl Routes {
     /// Waits until this server has applied everything that is committed.
-    async fn catch_up(&self) -> Result<(), Status> {
+    pub(super) async fn catch_up(&self) -> Result<(), Status> {
         self.running.store.read_index().await.map(drop).map_err(|error| unavailable(format!("the store has no quorum: {error}")))
     }
 
@@ -49,7 +45,7 @@ impl Routes {
         Ok(futures::future::join_all(of_store(&self.running).into_iter().map(with_status)).await)
     }
 
-    async fn status_of(&self, member: &Member) -> Option<ServerStatus> {
+    pub(super) async fn status_of(&self, member: &Member) -> Option<ServerStatus> {
         if member.id == self.running.store.member_id() {
             return Some(self.status().await);
         }
@@ -85,39 +81,5 @@ impl Routes {
         let now = Timestamp::now().as_nanosecond().unsigned_abs();
         let member = store.learner_add(vec![format!("https://{}", request.peer)], now).await.map_err(failed)?;
         Ok(MemberAdded { cluster_id: store.header(0).cluster_id, member_id: member.id })
-    }
-
-    /// Removes a member, given by name or hexadecimal ID, and then its Node.
-    pub(super) async fn remove_member(&self, wanted: &str) -> Result<Member, Status> {
-        self.catch_up().await?;
-        let members = of_store(&self.running);
-        let member = members.iter().find(|member| member.name == wanted || format!("{:x}", member.id) == wanted);
-        let member = member.ok_or_else(|| Status::failure(404, "NotFound", format!("the cluster has no member {wanted}")))?;
-        // After an election the leader counts no member as healthy for a few seconds.
-        let deadline = Instant::now() + HEALTHY_AFTER + Duration::from_secs(1);
-        loop {
-            match self.running.store.member_change(Change::Remove(member.id)).await {
-                Ok(()) => break,
-                Err(Error::Unhealthy) if Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
-                Err(Error::Unhealthy | Error::MemberNotEnoughStarted) => {
-                    let reason =
-                        format!("without {wanted} the cluster would have no quorum; start or remove the servers that are down");
-                    let reason = if members.len() == 1 { format!("{wanted} is the cluster's only server") } else { reason };
-                    return Err(Status::failure(409, "Conflict", reason));
-                }
-                Err(error) => return Err(unavailable(error)),
-            }
-        }
-        if !member.name.is_empty() {
-            let cleanup = async {
-                expulsion::release(&self.running.client, &member.name).await?;
-                match self.running.client.delete(NODES, "", &member.name, &DeleteOptions::default()).await {
-                    Err(error) if !error.is_not_found() => Err(anyhow::Error::from(error)),
-                    _ => Ok(()),
-                }
-            };
-            cleanup.await.map_err(|error| unavailable(format!("the member was removed, but its Node was not: {error:#}")))?;
-        }
-        Ok(member.clone())
     }
 }

@@ -6,6 +6,7 @@ mod join;
 mod long_poll;
 mod members;
 mod rate_limit;
+mod remove_member;
 mod revocations;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};

@@ -49,6 +49,8 @@ use crate::{
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(10);
 /// Replaces [`BOOTSTRAP_WAIT`] for an agent that can start from its checkpoints.
 const RESTART_WAIT: Duration = Duration::from_millis(250);
+/// How long a removed server keeps its connections open, to send the response to its removal.
+const LAST_RESPONSE_WAIT: Duration = Duration::from_millis(200);
 /// The longest lifetime of a leaf certificate, and the default.
 pub const CERTIFICATE_LIFETIME_MAX: Duration = Duration::from_hours(365 * 24);
 
@@ -168,6 +170,8 @@ pub(super) struct Running {
     pub revocations: tokio::sync::Mutex<tasks::revocations::Synced>,
     /// See [`protocol::Info::ca_step`].
     pub ca_step: Mutex<Option<String>>,
+    /// Read-locked while this server handles a request for its own removal, which it must finish before it exits.
+    pub own_removal: tokio::sync::RwLock<()>,
     /// The current failures of each background task.
     pub problems: Mutex<BTreeMap<&'static str, Vec<String>>>,
 }
@@ -246,6 +250,7 @@ impl Enrolled {
             rotation: Mutex::default(),
             revocations: tokio::sync::Mutex::default(),
             ca_step: Mutex::default(),
+            own_removal: tokio::sync::RwLock::default(),
             problems: Mutex::default(),
         });
         Box::pin(tasks::revocations::load(&running)).await?;
@@ -269,7 +274,11 @@ impl Enrolled {
             }
             result
         };
-        let (served, parts) = tokio::join!(api.serve(&cancel), stop_on_exit);
+        let finish_responses = async {
+            let _guard = running.own_removal.write().await;
+            tokio::time::sleep(LAST_RESPONSE_WAIT).await;
+        };
+        let (served, parts) = tokio::join!(api.serve(&cancel, finish_responses), stop_on_exit);
         if served? == server::Exit::Removed {
             return Err(exclusion::record(&running.server.options.directory(), "this server was removed from its cluster"));
         }

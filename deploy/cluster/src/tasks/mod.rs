@@ -51,6 +51,7 @@ pub(super) async fn run(
     let with_api = async {
         api.bootstrapped().await;
         tasks.spawn(upkeep::publish(Arc::clone(&running), agent.is_some(), on_created));
+        tasks.spawn(crate::removal::run(Arc::clone(&running)));
         tasks.spawn(prune_expulsions(Arc::clone(&running)));
         tasks.spawn(crate::ca_rotation::server::run(Arc::clone(&running)));
         tasks.spawn(backups::run(Arc::clone(&running)));

@@ -100,7 +100,7 @@ impl Member {
     pub async fn run(self, cancel: CancellationToken) -> Result<()> {
         let kv = Arc::new(self.store.clone());
         let api = Box::pin(self.start_api(kv, &cancel)).await?;
-        if api.serve(&cancel).await? == Exit::Removed {
+        if api.serve(&cancel, async {}).await? == Exit::Removed {
             tracing::warn!("this member was permanently removed from the store; shutting down");
         }
         Ok(())
@@ -145,12 +145,17 @@ impl Started {
         &self.api_server.handle
     }
 
-    pub async fn serve(self, cancel: &CancellationToken) -> Result<Exit> {
+    /// After the member's removal, the API keeps serving until `after_removal` has run.
+    pub async fn serve(self, cancel: &CancellationToken, after_removal: impl Future<Output = ()>) -> Result<Exit> {
+        let removed = async {
+            self.store.removed().await;
+            after_removal.await;
+        };
         let served = tokio::select! {
             served = self.api_server.serve(cancel) => served.map(|()| Exit::Cancelled),
             // Exit with an error, so that the supervisor restarts the process.
             () = self.store.failed() => Err(anyhow!("the store member failed")),
-            () = self.store.removed() => Ok(Exit::Removed),
+            () = removed => Ok(Exit::Removed),
         };
         cancel.cancel();
         self.store.shutdown().await;
