@@ -117,13 +117,16 @@ async fn read(store: &dyn Kv, prefix: &'static str) -> Result<Vec<Removal>> {
 
 /// On the leader, completes the removals that were interrupted. Never returns.
 pub async fn run(running: Arc<Running>) {
-    let mut previous = BTreeSet::new();
+    let mut previous: BTreeSet<u64> = BTreeSet::new();
     loop {
         sleep_with_jitter(INTERVAL).await;
         // A store that cannot be read is reported as a problem of its own.
         let removals = if running.is_leader() { due(&running).await.unwrap_or_default() } else { Vec::new() };
         let mut problems = Vec::new();
-        for removal in removals.iter().filter(|removal| previous.contains(&removal.member.id)) {
+        for removal in &removals {
+            if !previous.contains(&removal.member.id) {
+                continue;
+            }
             let name = &removal.member.name;
             match removal.complete(&running).await {
                 Ok(()) => tracing::info!(%name, "completed the removal of a server"),

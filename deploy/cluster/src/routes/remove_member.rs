@@ -72,11 +72,11 @@ impl Routes {
 
     /// Lets another server handle the request, because a removed member can neither read nor write.
     async fn forward_own_removal(&self, own: &Member, members: &[Member]) -> Result<Member, Status> {
-        let others: Vec<&Member> = members.iter().filter(|other| other.id != own.id && !other.is_learner).collect();
+        let others: Vec<Member> = members.iter().filter(|other| other.id != own.id && !other.is_learner).cloned().collect();
         if others.is_empty() {
             return Err(conflict(format!("{} is the cluster's only server", own.name)));
         }
-        let probe = async |other: &Member| self.status_of(other).await.map(|_| other.url.clone());
+        let probe = async |other: Member| self.status_of(&other).await.is_some().then_some(other.url);
         let urls: Vec<String> = futures::future::join_all(others.into_iter().map(probe)).await.into_iter().flatten().collect();
         if urls.is_empty() {
             return Err(conflict(format!("{} cannot remove itself, and reaches no other server's API", own.name)));
