@@ -104,5 +104,7 @@ fn scenario_file(host: &Host) -> Result<()> {
     cut?;
     ensure!(status.code() == Some(1) && report("junit.xml")?.contains("interrupted"), "{status}");
     ensure!(!marker.exists(), "the node is still stopped after the scenario was interrupted");
+    let removed = host.kontiki(&["down"])?;
+    ensure!(!host.state().exists(), "{removed}");
     Ok(())
 }

@@ -66,7 +66,7 @@ impl Paths {
 
     /// The entries of the cluster's directory in deletion order: derived files before their sources.
     #[must_use]
-    pub fn parts(&self) -> [PathBuf; 10] {
+    pub fn parts(&self) -> [PathBuf; 11] {
         [
             self.nodes(),
             self.kept(),
@@ -75,10 +75,17 @@ impl Paths {
             self.pki(),
             self.created_mount_points(),
             self.ingress_ports(),
+            self.chaos_lock(),
             self.supervisor_log(),
             self.supervisor_lock(),
             self.spec(),
         ]
+    }
+
+    /// File that is locked while a custom chaos scenario runs.
+    #[must_use]
+    pub fn chaos_lock(&self) -> PathBuf {
+        self.root.join("chaos.lock")
     }
 
     /// The host ports on which the supervisor serves the ingress.

@@ -53,7 +53,7 @@ struct Runner<'a> {
 pub fn run(scenario: &Scenario, options: &Options, cancel: &CancellationToken) -> Result<bool> {
     let paths = Paths::new(&options.cluster)?;
     let cluster = Cluster { spec: provision::read_spec(&paths)?, paths, namespace: scenario.namespace.clone() };
-    let lock = cluster.paths.root().join("chaos.lock");
+    let lock = cluster.paths.chaos_lock();
     let lock = fs::File::create(&lock).with_context(|| format!("create {}", lock.display()))?;
     ensure!(lock.try_lock().is_ok(), "another scenario is running on cluster {}", options.cluster);
     // Each request in flight holds a socket.
