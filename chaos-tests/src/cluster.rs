@@ -174,9 +174,9 @@ impl Cluster {
         self.directory.path()
     }
 
-    /// Stops all nodes but keeps their data.
+    /// Stops all nodes but keeps their data. It does not wait for containers that ignore their stop signal.
     pub fn stop(&self) -> Result<String> {
-        self.run(&["down", "--name", &self.name, "--keep-data"])
+        self.run(&["down", "--name", &self.name, "--keep-data", "--stop-timeout=1s"])
     }
 
     /// Runs `kontiki down`.

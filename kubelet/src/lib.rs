@@ -50,7 +50,7 @@ pub use self::options::{AdmitPorts, Certificate, Error, Isolate, Options};
 pub use self::volumes::local::DIRECTORY as LOCAL_VOLUMES;
 use self::{device_plugins::pod_resources, runtime::instrumented::Instrumented};
 
-/// Runs the kubelet until cancelled, or until all pods have terminated during a node shutdown.
+/// Runs the kubelet until cancelled, or until its part in a node [`shutdown`] is done.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
     Box::pin(all_parts(options, cancel))
 }
@@ -104,6 +104,7 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     let until_the_machine_stops = async {
         tokio::select! {
             () = options.machine_stops.cancelled() => shutdown::run(&options, &health, &handle, &recorder).await,
+            () = shutdown::control::serve(&options, &health, &handle, &recorder) => {}
             () = cancel.cancelled() => {}
         }
         cancel.cancel();

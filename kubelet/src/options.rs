@@ -90,6 +90,8 @@ pub struct Options {
     pub configuration: Arc<Configuration>,
     /// Cancelled on node shutdown: pods terminate in order, then the kubelet exits.
     pub machine_stops: CancellationToken,
+    /// Path of the socket of [`crate::shutdown::control`].
+    pub shutdown_socket: PathBuf,
     /// Annotations with which the Node is registered.
     pub annotations: BTreeMap<String, String>,
 }

@@ -263,14 +263,20 @@ pub fn seccomp_profiles_block_system_calls(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "--grace-period=1"].into_iter().chain(names).collect::<Vec<_>>()).map(drop)
 }
 
-/// Graceful node shutdown terminates pods and reports their status, and the node recovers on restart. One pod exits on SIGTERM;
-/// the other ignores it.
+/// `node stop` terminates the pods that have a controller and reports their status, and the node recovers on restart. One pod
+/// exits on SIGTERM; the other ignores it.
 pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let leave = "trap 'echo leaving; exit 0' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
     let stubborn = "trap '' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
     let always = json!({"restartPolicy": "Always"});
-    apply(&kubectl, &[pod("leaves", leave, &always), pod("stays", stubborn, &always)])?;
+    let uid = kubectl.run(&["create", "configmap", "shutdown-owner", "-o=jsonpath={.metadata.uid}"])?;
+    let mut pods = [pod("leaves", leave, &always), pod("stays", stubborn, &always)];
+    for pod in &mut pods {
+        pod["metadata"]["ownerReferences"] =
+            json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "shutdown-owner", "uid": uid, "controller": true}]);
+    }
+    apply(&kubectl, &pods)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/leaves", "pod/stays", "--timeout=120s"])?;
     for name in ["leaves", "stays"] {
         // The trap is installed once the script prints "waiting".
@@ -302,7 +308,7 @@ pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
         let node = get(&kubectl, &["node", NODE])?;
         Ok(node["spec"]["taints"].is_null().then_some(()))
     })?;
-    kubectl.run(&["delete", "pod", "leaves", "stays"]).map(drop)
+    kubectl.run(&["delete", "pod/leaves", "pod/stays", "configmap/shutdown-owner"]).map(drop)
 }
 
 /// A manifest file starts a static pod, and changing the file replaces the pod. Deleting the mirror pod does not restart the

@@ -19,8 +19,10 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::{egress::records, registries::Registry};
+use crate::safety::stops;
 
-pub const TESTS: &[(&str, crate::Test)] = &[("pods_run_and_survive_restarts_of_containerd", all)];
+pub const TESTS: &[(&str, crate::Test)] =
+    &[("pods_run_and_survive_restarts_of_containerd", all), ("stopped_containers_keep_their_state", orderly_stop)];
 
 const NODE: &str = "agent-1";
 /// A script that appends a line to a hostPath file on each start, and serves the file over HTTP.
@@ -76,6 +78,15 @@ fn all(host: &Host) -> Result<()> {
         Ok(kubectl.run(&["get", "pod", "gone"])?.contains("ErrImageNeverPull").then_some(()))
     })?;
     Ok(())
+}
+
+/// containerd keeps the exit codes of stopped containers over a reboot, unlike the embedded runtime.
+fn orderly_stop(host: &Host) -> Result<()> {
+    start(host)?;
+    stops::start_pods(host, |arguments| host.kontiki(arguments))?;
+    host.kontiki(&["node", "stop", "server-1"])?;
+    host.kontiki(&["node", "start", "server-1"])?;
+    stops::pods_run_again(host, 1)
 }
 
 /// Starts an offline cluster whose only registry is a mirror on the host, with a private CA and a password.

@@ -52,12 +52,12 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
 
     // There is no registry, so the new agent must receive the imported image.
     ensure!(host.kontiki(&["node", "add"])? == "agent-2 is Ready\n");
-    ensure!(host.kontiki(&["node", "remove", "agent-1"])? == "agent-1 was removed\n");
+    ensure!(host.kontiki(&["node", "remove", "agent-1", "--stop-timeout=1s"])? == "agent-1 was removed\n");
     ensure!(!host.state().join("nodes/agent-1").exists());
     runs_on("agent-2")?;
 
     ensure!(host.kontiki(&["node", "add", "--role", "server"])? == "server-2 is Ready\n");
-    host.kontiki(&["node", "remove", "server-1"])?;
+    host.kontiki(&["node", "remove", "server-1", "--stop-timeout=1s"])?;
     let listed = eventually(DEADLINE, "the API port leads to the new server", || nodes(host).map(Some))?;
     ensure!(listed == "agent-2 server-2", "{listed}");
     let node = kubectl.get(&["node", "server-2"])?;
@@ -67,7 +67,7 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
 
     // A removed node's name is reusable immediately, and the original command line still starts the cluster.
     ensure!(host.kontiki(&["node", "add"])? == "agent-1 is Ready\n");
-    host.kontiki(&["down", "--keep-data"])?;
+    host.kontiki(&["down", "--keep-data", "--stop-timeout=1s"])?;
     refused(host, &["node", "add"], "is not running")?;
     host.kontiki(&["up", "--servers", "1", "--agents", "1"])?;
     ensure!(nodes(host)? == "agent-1 agent-2 server-2", "{}", nodes(host)?);

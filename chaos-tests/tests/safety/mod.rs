@@ -8,6 +8,7 @@ mod client_commands;
 mod local;
 mod servers;
 mod status;
+pub mod stops;
 mod volumes;
 
 use anyhow::{Context, Result, ensure};
@@ -28,6 +29,7 @@ pub fn cases() -> Vec<Case> {
         ("client_commands", client_commands::TESTS),
         ("local", local::TESTS),
         ("servers", servers::TESTS),
+        ("stops", stops::TESTS),
         ("volumes", volumes::TESTS),
     ];
     suites::from_modules(&modules).into_iter().chain(status::cases()).collect()

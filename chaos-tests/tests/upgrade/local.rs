@@ -13,7 +13,10 @@ use kontiki_chaos_tests::{
 use serde_json::json;
 
 use super::released_binary;
-use crate::{safety::database, wait};
+use crate::{
+    safety::{database, stops},
+    wait,
+};
 
 pub const TESTS: &[(&str, Test)] = &[
     ("up_keeps_the_data_and_the_workloads_of_0_1_0", |host| upgrade(host, "0.1.0").and_then(|()| status_names_a_wrong_key(host))),
@@ -38,12 +41,15 @@ fn upgrade(host: &Host, version: &str) -> Result<()> {
     let objects = ["get", "secret/page", "deployment/web", "service/web", "pvc/data-db-0", "-o=jsonpath={..metadata.uid}"];
     let before = kubectl.run(&objects)?;
     workloads_run(&kubectl)?;
+    stops::start_pods(host, |arguments| run(host, &released, arguments))?;
     ensure!(processes_of(&released)? > 0);
 
     host.kontiki(&["up"])?;
     ensure!(processes_of(&released)? == 0 && processes_of(&binary().context("no binary")?)? > 0, "the released build still runs");
     ensure!(kubectl.run(&objects)? == before);
     workloads_run(&kubectl)?;
+    stops::pods_run_again(host, 1)?;
+    kubectl.run(&["delete", "pods", "server", "retried", "once"])?;
     wait("the cluster is healthy", || host.kontiki(&["status"]))?;
 
     host.kontiki(&["down", "--keep-data"])?;

@@ -3,10 +3,12 @@
 use anyhow::Result;
 use kontiki_host::output;
 use kontiki_local::{
-    down::{self, Outcome},
+    down::{self, Data, Outcome},
     paths::Paths,
 };
 use kontiki_node::preflight;
+
+use super::stop_flags::StopFlags;
 
 /// Flags of `kontiki down`.
 #[derive(clap::Args)]
@@ -14,15 +16,18 @@ pub struct Arguments {
     /// Name of the cluster
     #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]
     name: String,
-    /// Only stop the cluster, and keep its data for the next `kontiki up`
+    /// Only stop the containers gracefully and then the cluster, and keep its data for the next `kontiki up`
     #[arg(long)]
     keep_data: bool,
+    #[command(flatten)]
+    stop: StopFlags,
 }
 
 /// Stops and removes the cluster.
 pub fn run(arguments: &Arguments) -> Result<()> {
     preflight::require_root()?;
-    let left = down::run(&arguments.name, arguments.keep_data)?;
+    let data = if arguments.keep_data { Data::Keep { stop_timeout: arguments.stop.stop_timeout } } else { Data::Delete };
+    let left = down::run(&arguments.name, data)?;
     output::line(summary(&arguments.name, &left))?;
     let backups = Paths::new(&arguments.name)?.kept_backups();
     if !arguments.keep_data && backups.exists() {

@@ -10,7 +10,7 @@ use kontiki_cluster::{
 };
 use kontiki_host::output;
 
-use super::{agent, cluster::printable, server};
+use super::{agent, cluster::printable, server, stop_flags::StopFlags};
 use crate::{config_file::FlagValues, path_flags};
 
 #[derive(clap::Subcommand)]
@@ -37,6 +37,8 @@ pub struct UninstallArguments {
     /// Also delete the configuration and all data: the store, the keys, images, local volumes, local backups and pod logs
     #[arg(long)]
     purge: bool,
+    #[command(flatten)]
+    stop: StopFlags,
 }
 
 #[derive(clap::Args)]
@@ -60,7 +62,7 @@ pub fn run(command: &Command, program: &clap::Command, matches: &ArgMatches) -> 
 }
 
 pub fn uninstall(arguments: &UninstallArguments) -> Result<()> {
-    let removed = super::runtime()?.block_on(install::uninstall(arguments.purge, progress))?;
+    let removed = super::runtime()?.block_on(install::uninstall(arguments.purge, arguments.stop.stop_timeout, progress))?;
     if removed.is_empty() {
         return output::line("No server or agent is installed on this machine.");
     }

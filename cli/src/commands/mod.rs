@@ -22,6 +22,7 @@ pub mod server;
 pub mod snapshot;
 pub mod standalone;
 pub mod status;
+mod stop_flags;
 pub mod store;
 pub mod supervise;
 pub mod up;

@@ -16,6 +16,7 @@ use kontiki_local::{
 };
 use kontiki_node::preflight;
 
+use super::stop_flags::StopFlags;
 use crate::config_file;
 
 /// Flags of `kontiki node-launch` and `kontiki node-init`.
@@ -106,9 +107,19 @@ enum Command {
         role: NewRole,
     },
     /// Shut a node down and delete it; keeps its volumes' files, names their claims, and refuses to break the quorum
-    Remove(Target),
+    Remove {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        stop: StopFlags,
+    },
     /// Shut the node down gracefully; it stays down
-    Stop(Target),
+    Stop {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        stop: StopFlags,
+    },
     /// Start a node after `stop` or `kill --stay-down`
     Start(Target),
     /// Kill every process, as in a power cut; the node restarts immediately unless --stay-down is given
@@ -168,8 +179,8 @@ pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Resul
             let role = if matches!(role, NewRole::Server) { Role::Server } else { Role::Agent };
             return output::line(format_args!("{} is Ready", membership::add(name, role)?.name));
         }
-        Command::Remove(Target { node }) => {
-            let report = membership::remove(name, node)?;
+        Command::Remove { target: Target { node }, stop } => {
+            let report = membership::remove(name, node, stop.stop_timeout)?;
             output::line(format_args!("{node} was removed"))?;
             return report.iter().try_for_each(|line| output::line(super::cluster::printable(line)));
         }
@@ -180,7 +191,10 @@ pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Resul
             }
             return output::line(super::runtime()?.block_on(out_of_service::run(&connection, &target.node, *undo))?);
         }
-        Command::Stop(target) => (target, Action::Stop, "is stopped; `kontiki node start` or `kontiki up` starts it"),
+        Command::Stop { target: Target { node }, stop } => {
+            faults::act_within(name, node, Action::Stop, stop.stop_timeout)?;
+            return output::line(format_args!("{node} is stopped; `kontiki node start` or `kontiki up` starts it"));
+        }
         Command::Start(target) => (target, Action::Start, "is starting"),
         Command::Kill { target, stay_down: true } => (target, Action::PowerCut, "is powered off until `kontiki node start`"),
         Command::Kill { target, stay_down: false } => (target, Action::Kill, "was killed and is restarting"),

@@ -20,7 +20,7 @@ use kontiki_local::{
 };
 use kontiki_node::preflight;
 
-use super::profile::Profile;
+use super::{profile::Profile, stop_flags::StopFlags};
 
 /// Flags of `kontiki up`. For an existing cluster, an omitted flag has the value that the cluster was created with.
 #[derive(clap::Args)]
@@ -109,6 +109,8 @@ pub struct Arguments {
         env = "KONTIKI_OFFLINE"
     )]
     offline: Option<bool>,
+    #[command(flatten)]
+    stop: StopFlags,
 }
 
 /// Validates every input, starts the cluster or finds it running, and returns when every node is Ready.
@@ -126,7 +128,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     for note in inputs::create_host_paths(&spec)? {
         eprintln!("note: {note}");
     }
-    up::run(&spec, Some(&registries))?;
+    up::run(&spec, Some(&registries), arguments.stop.stop_timeout)?;
     print_allocated_ports(&spec)
 }
 

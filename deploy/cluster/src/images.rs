@@ -103,7 +103,7 @@ pub async fn list_pods(client: Client, field_selector: String) -> Result<Vec<Val
 
 /// Returns a client that uses the node's own certificate, and the node's name. On a server, both are read from the `server`
 /// directory next to the agent's directory.
-fn node_client(data_dir: &Path) -> Result<(Client, String)> {
+pub(crate) fn node_client(data_dir: &Path) -> Result<(Client, String)> {
     let directory = if State::read(data_dir)?.is_some() { data_dir.to_owned() } else { data_dir.join("../server") };
     let (state, pki) = (State::read(&directory)?.context("the agent has not joined with a token")?, directory.join("pki"));
     let config = HttpsConfig {

@@ -14,7 +14,7 @@ use crate::{
     cgroup::{self, Cgroup},
     faults, kubeconfig, link, lock, name_conflict, node_root,
     paths::{DEFAULT_STATE, Paths},
-    provision, salvage, supervisor,
+    provision, salvage, shutdown, supervisor,
 };
 
 /// How long to wait for the supervisor to exit after a signal.
@@ -33,28 +33,41 @@ pub enum Outcome {
     DirectoryKept(PathBuf, io::Error),
 }
 
-/// Stops a cluster and removes it; `keep_data` leaves its data for the next `up`.
-pub fn run(name: &str, keep_data: bool) -> Result<Outcome> {
+/// What happens to a cluster's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Data {
+    /// The containers are killed.
+    Delete,
+    /// The containers are stopped gracefully, so that they can save their state for the next `up`.
+    Keep { stop_timeout: Duration },
+}
+
+/// Stops a cluster and removes it.
+pub fn run(name: &str, data: Data) -> Result<Outcome> {
     let paths = Paths::new(name)?;
-    let left = remove(&paths, keep_data)?;
+    let left = remove(&paths, data)?;
     remove_shared_directories(&paths);
     Ok(left)
 }
 
-fn remove(paths: &Paths, keep_data: bool) -> Result<Outcome> {
+fn remove(paths: &Paths, data: Data) -> Result<Outcome> {
     let _lock = lock::take(paths)?;
     name_conflict::check(paths)?;
     let exists = paths.parts().iter().any(|part| part.exists()) || !Cgroup::cluster(paths).processes()?.is_empty();
+    let _agents = match data {
+        Data::Keep { stop_timeout } => shutdown::stop_all_containers(paths, stop_timeout)?,
+        Data::Delete => Vec::new(),
+    };
     stop_supervisor(paths, SUPERVISOR_DEADLINE)?;
     cgroup::remove_cluster(paths)?;
     link::remove(&paths.link())?;
     node_root::clean_host(paths);
     let context = provision::read_spec(paths).map_or_else(|_| format!("kontiki-{}", paths.name()), |spec| spec.context());
     kubeconfig::remove_from(&kubeconfig::default_path()?, &context)?;
-    match (exists, keep_data) {
+    match (exists, data) {
         (false, _) => Ok(Outcome::NotFound),
-        (true, true) => Ok(Outcome::DataKept(paths.root().to_path_buf())),
-        (true, false) => remove_data(paths),
+        (true, Data::Keep { .. }) => shutdown::sync(paths).map(|()| Outcome::DataKept(paths.root().to_path_buf())),
+        (true, Data::Delete) => remove_data(paths),
     }
 }
 
@@ -140,7 +153,7 @@ mod tests {
     #[test]
     fn same_named_cluster_in_another_state_directory_is_not_stopped() {
         name_conflict::tests::with_name_conflict(|_, other| {
-            let refused = remove(other, false).unwrap_err().to_string();
+            let refused = remove(other, Data::Delete).unwrap_err().to_string();
             assert!(refused.contains("is running from another state directory"), "{refused}");
         });
     }

@@ -29,10 +29,11 @@ use crate::{
     name_conflict,
     paths::Paths,
     provision,
+    shutdown::{self, Agent, Reason},
     spec::Node,
 };
 
-/// Timeout for a graceful node shutdown, in addition to the pods' grace period. The node is then killed.
+/// Timeout for a node's own processes to exit, in addition to the kubelet's shutdown. The node is then killed.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
 /// Name of the nftables table for network faults.
@@ -112,12 +113,17 @@ pub enum Action {
 
 /// Applies `action` to a node.
 pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
+    act_within(cluster, node, action, shutdown::TIMEOUT)
+}
+
+/// Like [`act`], with a limit on the time that [`Action::Stop`] gives the node's containers.
+pub fn act_within(cluster: &str, node: &str, action: Action, stop_timeout: Duration) -> Result<()> {
     let paths = Paths::new(cluster)?;
     let spec = provision::read_spec(&paths)?;
     let node = spec.find_node(node)?;
     name_conflict::check(&paths)?;
     match action {
-        Action::Stop => stop(&paths, &node),
+        Action::Stop => stop(&paths, &node, Reason::Maintenance, stop_timeout),
         Action::Start => start(&paths, &node),
         Action::Kill => send(init(&paths, &node)?, Signal::SIGKILL),
         Action::PowerCut => cut_power(&paths, &node),
@@ -156,13 +162,26 @@ pub fn is_stopped(paths: &Paths, node: &Node) -> bool {
 
 /// Removes the stop marker, so that the supervisor starts the node.
 pub fn start(paths: &Paths, node: &Node) -> Result<()> {
+    // An interrupted stop may have left the node frozen.
+    if is_stopped(paths, node) && running(paths, node).is_some_and(is_paused) {
+        stop(paths, node, Reason::Restart, shutdown::TIMEOUT)?;
+    }
     remove_if_exists(&paths.stopped(&node.name))
 }
 
-/// Shuts a node down gracefully and marks it as stopped.
-pub(super) fn stop(paths: &Paths, node: &Node) -> Result<()> {
+/// Keeps the supervisor from restarting a node.
+pub(super) fn mark_stopped(paths: &Paths, node: &Node) -> Result<()> {
     let file = paths.stopped(&node.name);
-    File::create(&file).with_context(|| format!("create {}", file.display()))?;
+    File::create(&file).map(drop).with_context(|| format!("create {}", file.display()))
+}
+
+/// Shuts a node down gracefully and marks it as stopped. Its containers get at most `timeout`.
+pub(super) fn stop(paths: &Paths, node: &Node, reason: Reason, timeout: Duration) -> Result<()> {
+    mark_stopped(paths, node)?;
+    let agent = shutdown::stop_containers(paths, node, reason, timeout)?;
+    if !matches!(agent, Agent::Suspended(_)) {
+        shutdown::thaw(paths, node)?;
+    }
     let end = Instant::now() + grace_period::shutdown_grace(paths, &node.name) + STOP_DEADLINE;
     while let Some(init) = running(paths, node) {
         let late = Instant::now().saturating_duration_since(end);
@@ -173,16 +192,15 @@ pub(super) fn stop(paths: &Paths, node: &Node) -> Result<()> {
         send(init, if late.is_zero() { Signal::SIGTERM } else { Signal::SIGKILL })?;
         std::thread::sleep(POLL);
     }
-    Ok(())
+    shutdown::sync(paths)
 }
 
 fn cut_power(paths: &Paths, node: &Node) -> Result<()> {
     let init = init(paths, node)?;
-    let file = paths.stopped(&node.name);
-    File::create(&file).with_context(|| format!("create {}", file.display()))?;
+    mark_stopped(paths, node)?;
     // Detach the link first, because the kernel closes the connections of a killed process.
     if let Err(error) = link::detach(&paths.link(), &node.name) {
-        return start(paths, node).and(Err(error));
+        return remove_if_exists(&paths.stopped(&node.name)).and(Err(error));
     }
     send(init, Signal::SIGKILL)?;
     Cgroup::node(paths, &node.name).destroy()
@@ -212,13 +230,17 @@ pub(super) fn send(pid: i32, signal: Signal) -> Result<()> {
     }
 }
 
-/// Signals the node's Kontiki processes that run one of `subcommands`.
-fn send_to(paths: &Paths, node: &Node, subcommands: &[&str], signal: Signal) -> Result<()> {
+/// The node's Kontiki processes that run one of `subcommands`.
+pub(super) fn own_processes(paths: &Paths, node: &Node, subcommands: &[&str]) -> Result<Vec<i32>> {
     let is_ours = |pid: &i32| {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         line.split('\0').nth(1).is_some_and(|word| subcommands.contains(&word))
     };
-    let processes: Vec<i32> = Cgroup::system(paths, &node.name).processes()?.into_iter().filter(is_ours).collect();
+    Ok(Cgroup::system(paths, &node.name).processes()?.into_iter().filter(is_ours).collect())
+}
+
+fn send_to(paths: &Paths, node: &Node, subcommands: &[&str], signal: Signal) -> Result<()> {
+    let processes = own_processes(paths, node, subcommands)?;
     if processes.is_empty() {
         bail!("no Kontiki process is running on {}", node.name);
     }

@@ -16,6 +16,18 @@ pub fn shutdown_grace(paths: &Paths, node: &str) -> Duration {
     from_settings(&text)
 }
 
+/// The limits that the user has set on the pods' grace periods in a shutdown.
+pub fn configured_periods(paths: &Paths, node: &str) -> Vec<shutdown::Period> {
+    periods_in(&fs::read_to_string(paths.kubelet_config(node)).unwrap_or_default())
+}
+
+fn periods_in(text: &str) -> Vec<shutdown::Period> {
+    // Releases before 0.4.0 wrote these values for every node, so they are not the user's choice.
+    let generated = shutdown::periods(Duration::from_secs(20), Duration::from_secs(5));
+    let periods = Configuration::parse(text).map(|configuration| configuration.shutdown);
+    periods.ok().filter(|periods| *periods != generated).unwrap_or_default()
+}
+
 fn from_settings(text: &str) -> Duration {
     let Ok(Configuration { shutdown: periods, .. }) = Configuration::parse(text) else { return Duration::ZERO };
     shutdown::total(&periods) + shutdown::WITHDRAWAL_MAX * periods.len().max(1) as u32 + MARGIN
@@ -24,6 +36,14 @@ fn from_settings(text: &str) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_periods_that_the_user_has_set_limit_a_stop() {
+        for text in ["", "[", "shutdownGracePeriod: 20s\nshutdownGracePeriodCriticalPods: 5s"] {
+            assert_eq!(periods_in(text), [], "{text}");
+        }
+        assert_eq!(shutdown::total(&periods_in("shutdownGracePeriod: 20s")), Duration::from_secs(20));
+    }
 
     #[test]
     fn shutdown_grace_includes_endpoint_withdrawal_and_pod_termination() {

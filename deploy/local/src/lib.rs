@@ -11,7 +11,8 @@
 //! Nodes [`join`] with tokens, as real machines do, and [`membership`] adds and removes them later, also for
 //! the cluster autoscaler ([`autoscaling`]).
 //!
-//! [`faults`] stops, kills and isolates single nodes, and [`chaos`] runs scenarios of such faults. [`upgrade`] replaces the
+//! [`faults`] stops, kills and isolates single nodes, and [`chaos`] runs scenarios of such faults. Before an orderly stop,
+//! [`shutdown`] stops a node's containers. [`upgrade`] replaces the
 //! processes of another build. [`processes`] observes the nodes from the host, and [`restore`] installs a backup. [`down`] finds and
 //! removes everything by the cluster's name, without any recorded state: everything that a cluster creates on the host
 //! (processes, cgroups, the link namespace, files) is named after it.
@@ -47,6 +48,7 @@ pub mod provision;
 mod readiness;
 pub mod restore;
 mod salvage;
+mod shutdown;
 pub mod spec;
 pub mod status;
 pub mod supervisor;

@@ -20,6 +20,7 @@ use crate::{
     provision,
     readiness::Waiter,
     salvage,
+    shutdown::{self, Reason},
     spec::{ClusterSpec, Node, Role},
     supervisor,
 };
@@ -64,7 +65,7 @@ pub(super) fn remove_autoscaled(cluster: &str, name: &str) -> Result<()> {
         .spec
         .node(name)
         .filter(|_| change.spec.autoscaled.contains(name))
-        .map_or(Ok(()), |node| change.remove(&node, Volumes::Refuse).map(drop))
+        .map_or(Ok(()), |node| change.remove(&node, Volumes::Refuse, shutdown::TIMEOUT).map(drop))
 }
 
 fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&str>) -> Result<Node> {
@@ -74,7 +75,7 @@ fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&st
     provision::add_node(&change.paths, &spec, &node, &server, &change.lock)?;
     change.spec = spec;
     let Err(error) = change.admit(&node, &server, token) else { return Ok(node) };
-    Err(match change.remove(&node, Volumes::Refuse) {
+    Err(match change.remove(&node, Volumes::Refuse, shutdown::TIMEOUT) {
         Ok(_) => error.context(format!("{} was not added", node.name)),
         Err(cleanup) => {
             anyhow!("{error:#}\n{0} could not be removed again: {cleanup:#}; run `kontiki node remove {0}`", node.name)
@@ -84,9 +85,9 @@ fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&st
 
 /// Shuts a node down and deletes it with its files. An interrupted removal can be completed by running it again. Returns messages
 /// that report where the node's volumes and backups were preserved.
-pub fn remove(cluster: &str, node: &str) -> Result<Vec<String>> {
+pub fn remove(cluster: &str, node: &str, stop_timeout: Duration) -> Result<Vec<String>> {
     let change = Change::begin(cluster)?;
-    change.remove(&change.spec.find_node(node)?, Volumes::Salvage)
+    change.remove(&change.spec.find_node(node)?, Volumes::Salvage, stop_timeout)
 }
 
 /// Gives a node a token if its state was deleted, so that it can join again.
@@ -139,7 +140,7 @@ impl Change {
         addons::label_nodes(&self.paths, &self.spec)
     }
 
-    fn remove(&self, node: &Node, policy: Volumes) -> Result<Vec<String>> {
+    fn remove(&self, node: &Node, policy: Volumes, stop_timeout: Duration) -> Result<Vec<String>> {
         let Self { paths, lock, .. } = self;
         let remaining = self.spec.without_node(node)?;
         let (server, name, address) = (self.ready_server(node)?, node.name.clone(), node.address.into());
@@ -154,7 +155,7 @@ impl Change {
             join::operate(paths, &server, async move |cluster| cluster.remove_member_at(address).await)?;
         }
         fs::create_dir_all(paths.node(&node.name)).with_context(|| format!("create the directory of {}", node.name))?;
-        faults::stop(paths, node)?;
+        faults::stop(paths, node, Reason::Maintenance, stop_timeout)?;
         Cgroup::node(paths, &node.name).destroy()?;
         let name = node.name.clone();
         let released = join::operate(paths, &server, async move |cluster| cluster.release_name(&name).await);

@@ -265,7 +265,7 @@ async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &Cance
     }
 }
 
-/// Kills a node. Pods need no graceful termination when the whole cluster is stopping.
+/// Kills a node. `kontiki down --keep-data` has stopped its containers by then.
 async fn stop_node(paths: &Paths, node: &Node, child: &mut tokio::process::Child) -> Result<()> {
     let cgroup = Cgroup::node(paths, &node.name);
     tokio::task::spawn_blocking(move || cgroup.destroy()).await.context("stop the node")??;

@@ -1,6 +1,9 @@
 //! Starts a local cluster and waits until it is ready for use.
 
-use std::{fs, time::Instant};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, anyhow};
 use kontiki_host::output;
@@ -19,7 +22,8 @@ use crate::{
 };
 
 /// Starts the cluster unless it is running. Returns when all servers and nodes are ready and run this version.
-pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<()> {
+/// `stop_timeout` limits the wait for the containers of each node that an upgrade restarts.
+pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>, stop_timeout: Duration) -> Result<()> {
     spec.validate()?;
     node_root::check(spec)?;
     link::check(spec.ip_family)?;
@@ -30,11 +34,11 @@ pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<(
     let is_new = !paths.root().exists();
     let began = Instant::now();
     start(&paths, spec, registries)?;
-    let summary = match wait(&paths, spec, began, is_new) {
+    let summary = match wait(&paths, spec, began, is_new, stop_timeout) {
         Ok(summary) => summary,
         // Remove the new cluster: it holds no data yet, and its supervisor would keep the settings that made it fail.
         Err(error) if is_new && crash_loop::check(&paths, &spec.nodes()).is_err() => {
-            return Err(match down::run(&spec.name, false) {
+            return Err(match down::run(&spec.name, down::Data::Delete) {
                 Ok(_) => error,
                 Err(cleanup) => anyhow!("{error:#}\nthe cluster could not be removed: {cleanup:#}"),
             });
@@ -56,7 +60,7 @@ pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<(
 }
 
 /// Waits until the cluster is usable and runs this version; returns the lines of a summary.
-fn wait(paths: &Paths, spec: &ClusterSpec, began: Instant, is_new: bool) -> Result<Vec<String>> {
+fn wait(paths: &Paths, spec: &ClusterSpec, began: Instant, is_new: bool, stop_timeout: Duration) -> Result<Vec<String>> {
     let (nodes, servers) = (spec.nodes(), spec.server_nodes());
     let waiter = Waiter::new(paths, spec, nodes.clone())?;
     let admit = |role| {
@@ -74,7 +78,7 @@ fn wait(paths: &Paths, spec: &ClusterSpec, began: Instant, is_new: bool) -> Resu
     // Agents join last, so that they receive the full server list.
     admit(Role::Agent)?;
     waiter.nodes(&nodes)?;
-    let replaced = upgrade::replace_other_nodes(paths, spec, |node| {
+    let replaced = upgrade::replace_other_nodes(paths, spec, stop_timeout, |node| {
         waiter.announce(format!("upgrading {}:", node.name));
         waiter.servers(&servers)?;
         waiter.nodes(&nodes)

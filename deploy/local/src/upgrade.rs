@@ -17,6 +17,7 @@ use nix::sys::signal::Signal;
 use crate::{
     faults, lock,
     paths::Paths,
+    shutdown::Reason,
     spec::{ClusterSpec, Node},
     supervisor,
 };
@@ -39,13 +40,18 @@ pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
 }
 
 /// Restarts the nodes that run another build and returns their number. `wait` returns once the whole cluster is ready.
-pub(super) fn replace_other_nodes(paths: &Paths, spec: &ClusterSpec, mut wait: impl FnMut(&Node) -> Result<()>) -> Result<usize> {
+pub(super) fn replace_other_nodes(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    stop_timeout: Duration,
+    mut wait: impl FnMut(&Node) -> Result<()>,
+) -> Result<usize> {
     let mut replaced = 0;
     for node in spec.nodes() {
         // Another `up` may be upgrading concurrently.
         let _lock = lock::take(paths)?;
         if faults::running(paths, &node).is_some_and(|init| !runs_this_program(init)) {
-            faults::stop(paths, &node)?;
+            faults::stop(paths, &node, Reason::Restart, stop_timeout)?;
             faults::start(paths, &node)?;
             wait(&node)?;
             replaced += 1;

@@ -46,3 +46,9 @@ pub fn restrict(directory: &Path) {
         tracing::warn!(directory = %directory.display(), %error, "cannot restrict the data directory; other users may read it");
     }
 }
+
+/// Flushes the whole file system that contains `path`, which makes a tree of new or moved files durable.
+pub fn sync_file_system(path: &Path) -> Result<()> {
+    let synced = std::fs::File::open(path).and_then(|file| Ok(nix::unistd::syncfs(file)?));
+    synced.with_context(|| format!("sync the file system of {}", path.display()))
+}

@@ -2,7 +2,10 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use k8s_openapi::api::core::v1::Pod;
@@ -24,13 +27,21 @@ pub struct Handle {
     withdrawn: Arc<Mutex<HashSet<String>>>,
     /// UIDs of pods that their workers are stopping for good, as after `activeDeadlineSeconds`. The API shows that only afterwards.
     stopping: Arc<Mutex<HashSet<String>>>,
+    is_suspended: Arc<AtomicBool>,
     changed: Arc<Notify>,
 }
 
 impl Handle {
     /// `changed` is notified when a pod is terminated or withdrawn.
     pub(super) fn new(pods: Pods, changed: Arc<Notify>) -> Self {
-        Self { pods, ended: Arc::default(), withdrawn: Arc::default(), stopping: Arc::default(), changed }
+        Self {
+            pods,
+            ended: Arc::default(),
+            withdrawn: Arc::default(),
+            stopping: Arc::default(),
+            is_suspended: Arc::default(),
+            changed,
+        }
     }
 
     /// Waits for the initial list of pods.
@@ -58,6 +69,16 @@ impl Handle {
     pub fn withdraw(&self, uid: &str) {
         self.withdrawn.lock().insert(uid.to_owned());
         self.changed.notify_one();
+    }
+
+    /// Stops the workers from acting and reporting, for the rest of the kubelet's life. Pods that [`Self::end`] terminates are
+    /// exempt.
+    pub fn suspend(&self) {
+        self.is_suspended.store(true, Ordering::SeqCst);
+    }
+
+    pub fn is_suspended(&self) -> bool {
+        self.is_suspended.load(Ordering::SeqCst)
     }
 
     pub(super) fn is_withdrawn(&self, uid: &str) -> bool {

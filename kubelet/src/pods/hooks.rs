@@ -2,12 +2,15 @@
 //!
 //! <https://kubernetes.io/docs/concepts/containers/container-lifecycle-hooks/>
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, LifecycleHandler, Pod};
 
 use super::{model, worker::Worker};
-use crate::probes::{ProbeRunner, http_get};
+use crate::{
+    probes::http_get,
+    runtime::{ExecResult, RuntimeError},
+};
 
 /// Timeout for a hook that is not bounded by the pod's grace period.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -33,24 +36,32 @@ impl Worker {
         timeout: Option<Duration>,
     ) -> Result<(), String> {
         let timeout = timeout.unwrap_or(HOOK_TIMEOUT);
-        if let Some(exec) = &handler.exec {
-            let command = exec.command.clone().unwrap_or_default();
-            let result = self.options.runtime.exec_sync(id, command, timeout).await.map_err(|error| error.to_string())?;
-            return if result.exit_code == 0 {
-                Ok(())
-            } else {
-                Err(format!("command exited with {}: {}", result.exit_code, String::from_utf8_lossy(&result.stderr)))
-            };
-        }
-        if let Some(get) = &handler.http_get {
-            let runtime = Arc::clone(&self.options.runtime);
-            let asker = ProbeRunner { runtime, container_id: id.to_owned(), address, spec: Arc::new(spec.clone()) };
-            return tokio::time::timeout(timeout, http_get(&asker, get)).await.map_err(|_| "timed out".to_owned())?;
-        }
-        if let Some(sleep) = &handler.sleep {
-            let wanted = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));
-            tokio::time::sleep(wanted.min(timeout)).await;
-        }
-        Ok(())
+        run(spec, address, handler, timeout, |command| self.options.runtime.exec_sync(id, command, timeout)).await
     }
+}
+
+/// Runs a hook. `exec` runs a command in the hook's container, within `timeout`.
+pub async fn run<F: Future<Output = Result<ExecResult, RuntimeError>>>(
+    spec: &ContainerSpec,
+    address: std::net::IpAddr,
+    handler: &LifecycleHandler,
+    timeout: Duration,
+    exec: impl FnOnce(Vec<String>) -> F,
+) -> Result<(), String> {
+    if let Some(action) = &handler.exec {
+        let result = exec(action.command.clone().unwrap_or_default()).await.map_err(|error| error.to_string())?;
+        return if result.exit_code == 0 {
+            Ok(())
+        } else {
+            Err(format!("command exited with {}: {}", result.exit_code, String::from_utf8_lossy(&result.stderr)))
+        };
+    }
+    if let Some(get) = &handler.http_get {
+        return tokio::time::timeout(timeout, http_get(spec, address, get)).await.map_err(|_| "timed out".to_owned())?;
+    }
+    if let Some(sleep) = &handler.sleep {
+        let wanted = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));
+        tokio::time::sleep(wanted.min(timeout)).await;
+    }
+    Ok(())
 }

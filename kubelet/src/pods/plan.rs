@@ -2,7 +2,7 @@
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/>
 
-mod stops;
+pub(crate) mod stops;
 
 use std::{collections::BTreeMap, time::Duration};
 

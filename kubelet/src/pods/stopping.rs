@@ -16,7 +16,7 @@ use super::{
 };
 
 /// Minimum time a container gets after its stop signal, even if the grace period is used up.
-const GRACE_MIN: Duration = Duration::from_secs(2);
+pub const GRACE_MIN: Duration = Duration::from_secs(2);
 /// A `preStop` hook normally exits with its container. A hook that is still running this long after the grace period is
 /// abandoned.
 const HOOK_END: Duration = Duration::from_secs(60);
@@ -26,17 +26,17 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// IDs of the containers that have exited, among those being stopped together.
 #[derive(Default)]
-pub(super) struct Ended(watch::Sender<BTreeSet<String>>);
+pub struct Ended(watch::Sender<BTreeSet<String>>);
 
 impl Ended {
-    fn note(&self, id: &str) {
+    pub fn note(&self, id: &str) {
         self.0.send_modify(|ended| {
             ended.insert(id.to_owned());
         });
     }
 
     /// Waits up to `longest` for the containers in `others` to exit.
-    async fn wait(&self, others: &[String], longest: Duration) {
+    pub async fn wait(&self, others: &[String], longest: Duration) {
         let mut ended = self.0.subscribe();
         let all = ended.wait_for(|ended| others.iter().all(|other| ended.contains(other)));
         // When its grace period expires, a container is stopped even if others still depend on it.
@@ -82,7 +82,7 @@ impl Worker {
 }
 
 /// Runs `end` once `hook` completes or `longest` elapses. An unfinished hook keeps running until `end` completes.
-async fn end_after(hook: impl Future<Output = ()>, longest: Duration, end: impl Future<Output = ()>) {
+pub async fn end_after(hook: impl Future<Output = ()>, longest: Duration, end: impl Future<Output = ()>) {
     tokio::pin!(hook);
     let is_done = tokio::time::timeout(longest, &mut hook).await.is_ok();
     let rest = async {

@@ -25,7 +25,7 @@ use super::{
     resize::Allocation,
     worker::{Desired, Worker},
 };
-use crate::metrics;
+use crate::{metrics, shutdown::checkpoint};
 
 /// Sync interval in the absence of events, to refresh volumes and detect lost containers.
 const RESYNC: Duration = Duration::from_secs(60);
@@ -88,6 +88,9 @@ impl Worker {
     pub(super) async fn run(self: Arc<Self>, mut desired: watch::Receiver<Desired>, cancel: CancellationToken) {
         let first = desired.borrow().pod.clone();
         self.restore_state(&first);
+        if let Err(error) = checkpoint::write(&self.options.root, &first, self.options.node_ips.first()) {
+            tracing::warn!(pod = model::describe(&first), %error, "cannot store a pod's grace period and hooks for a shutdown");
+        }
         self.admit(&first, &mut desired).await;
         let target = reporter::Target {
             client: self.options.client.clone(),

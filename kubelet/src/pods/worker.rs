@@ -158,7 +158,13 @@ impl Worker {
 
     /// Observes the pod, reports its status and plans the next actions.
     pub(super) async fn observe_and_plan(&self, desired: &Desired, status: &watch::Sender<Value>) -> (Pod, Observed, Plan) {
-        let observed = self.observe(model::uid(&desired.pod)).await.recall(&desired.pod);
+        let mut observed = self.observe(model::uid(&desired.pod)).await.recall(&desired.pod);
+        // This check follows the observation, so that it covers every exit that the shutdown causes.
+        if self.handle.is_suspended() && desired.ended.is_none() {
+            self.probers.lock().clear();
+            return (Pod::clone(&desired.pod), observed, Plan::default());
+        }
+        crate::shutdown::interrupted::apply(&self.options.root, &desired.pod, &mut observed);
         let pod = self.allocate(&desired.pod, &observed);
         let now = Timestamp::now();
         self.collect_probe_results();

@@ -108,10 +108,7 @@ impl ProbeRunner {
     }
 
     fn url(&self, action: &HTTPGetAction) -> Result<String, String> {
-        let scheme = action.scheme.as_deref().unwrap_or("HTTP").to_lowercase();
-        let path = action.path.as_deref().unwrap_or("/");
-        let slash = if path.starts_with('/') { "" } else { "/" };
-        Ok(format!("{scheme}://{}{slash}{path}", self.address(action.host.as_ref(), &action.port)?))
+        url(&self.spec, self.address, action)
     }
 
     /// Returns a warning for a 3xx response, which still counts as a success.
@@ -189,9 +186,16 @@ fn address(host: Option<&String>, pod: IpAddr, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
+fn url(spec: &ContainerSpec, pod: IpAddr, action: &HTTPGetAction) -> Result<String, String> {
+    let scheme = action.scheme.as_deref().unwrap_or("HTTP").to_lowercase();
+    let path = action.path.as_deref().unwrap_or("/");
+    let slash = if path.starts_with('/') { "" } else { "/" };
+    Ok(format!("{scheme}://{}{slash}{path}", address(action.host.as_ref(), pod, number(spec, &action.port)?)))
+}
+
 /// Sends a GET for a lifecycle hook; any response counts as a success.
-pub async fn get(asker: &ProbeRunner, action: &HTTPGetAction) -> Result<(), String> {
-    get_with_http_fallback(&asker.url(action)?, action.http_headers.as_deref().unwrap_or_default()).await
+pub async fn get(spec: &ContainerSpec, pod: IpAddr, action: &HTTPGetAction) -> Result<(), String> {
+    get_with_http_fallback(&url(spec, pod, action)?, action.http_headers.as_deref().unwrap_or_default()).await
 }
 
 /// Sends a GET and ignores the status. If the server lacks TLS, retries over plain HTTP without the `Authorization` header.

@@ -17,6 +17,10 @@ pub struct Period {
     pub grace: Duration,
 }
 
+/// Every pod gets its own grace period, and critical pods terminate last.
+pub(super) static UNLIMITED: [Period; 2] =
+    [Period { priority: 0, grace: Duration::MAX }, Period { priority: CRITICAL_PRIORITY, grace: Duration::MAX }];
+
 /// Converts `shutdownGracePeriod` and `shutdownGracePeriodCriticalPods` to periods. The former includes the latter.
 pub fn periods(all: Duration, critical: Duration) -> Vec<Period> {
     match all.checked_sub(critical) {

@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_api::resources::ENDPOINT_SLICES;
-use kontiki_client::{Client, ListParams};
-use serde_json::Value;
+use kontiki_api::resources::{ENDPOINT_SLICES, PODS};
+use kontiki_client::{Client, ListParams, Patch};
+use serde_json::{Value, json};
 
 use crate::pods::{Handle, model};
 
@@ -18,7 +18,25 @@ pub const WITHDRAWAL_MAX: Duration = SLICES_TIMEOUT.saturating_add(SETTLE);
 
 pub async fn run(client: &Client, handle: &Handle, pods: Vec<Arc<Pod>>) {
     pods.iter().for_each(|pod| handle.withdraw(model::uid(pod)));
-    let names: BTreeSet<_> = pods.iter().map(|pod| (model::namespace(pod), model::name(pod))).collect();
+    wait(client, pods.iter().map(|pod| (model::namespace(pod), model::name(pod))).collect()).await;
+}
+
+/// Like [`run`], for a command that acts in place of a frozen kubelet. The kubelet restores the conditions when it starts.
+pub async fn withdraw_for_kubelet(client: &Client, pods: &[Pod]) {
+    let active = || pods.iter().filter(|pod| !model::is_over(pod));
+    let condition = json!({"type": "Ready", "status": "False", "reason": "NodeShutdown", "message": "the node is shutting down"});
+    let patches = active().map(|pod| {
+        let patch = json!({"metadata": {"uid": model::uid(pod)}, "status": {"conditions": [condition]}});
+        client.patch::<()>(PODS, model::namespace(pod), model::name(pod), Some("status"), Patch::Strategic(patch))
+    });
+    // Without a quorum the patches fail, and no Service can change anyway.
+    if tokio::time::timeout(SLICES_TIMEOUT, futures::future::join_all(patches)).await.is_ok() {
+        wait(client, active().map(|pod| (model::namespace(pod), model::name(pod))).collect()).await;
+    }
+}
+
+/// Waits until the pods with these namespaces and names receive no requests.
+async fn wait(client: &Client, names: BTreeSet<(&str, &str)>) {
     let mut has_endpoints = false;
     let unlisted = async {
         for namespace in names.iter().map(|(namespace, _)| *namespace).collect::<BTreeSet<_>>() {

@@ -10,7 +10,11 @@ use anyhow::{Context, Result, ensure};
 use kontiki_kubelet::{
     cgroups::Hierarchies,
     pods::config::GROUPS,
-    runtime::{RuntimeService, cri},
+    runtime::{RuntimeService, cri::Cri},
+    shutdown::{
+        self, ApiPods, Runtime, Termination,
+        control::{Request, Session},
+    },
 };
 use kontiki_node::agent::endpoint_file;
 use nix::{
@@ -18,11 +22,11 @@ use nix::{
     unistd::Pid,
 };
 use serde_json::Value;
-use tokio::{sync::watch, time::Instant};
+use tokio::time::Instant;
 
-use super::{config::Layout, list};
+use super::{Progress, config::Layout, list};
 
-/// Time between SIGTERM and SIGKILL.
+/// Time between SIGTERM and SIGKILL for processes that have outlived their container or their shim.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -32,11 +36,67 @@ pub(super) fn sandbox_root(layout: &Layout) -> PathBuf {
     layout.run_dir.join("sandboxes")
 }
 
+/// The graceful stop of a node's containers.
+pub(super) struct Shutdown {
+    /// The limit for the pods' grace periods.
+    timeout: Duration,
+    progress: Progress,
+    /// The pods of a kubelet before 0.4.0, which stores no grace periods or hooks.
+    api_pods: ApiPods,
+    /// Keeps the kubelet suspended until the service has stopped.
+    session: Option<Session>,
+}
+
+impl Shutdown {
+    pub fn new(timeout: Duration, progress: Progress) -> Self {
+        Self { timeout, progress, api_pods: ApiPods::new(), session: None }
+    }
+
+    /// Stops the containers while the service still serves their DNS queries. If its kubelet cannot be suspended, only reads its
+    /// pods. [`terminate`] stops whatever remains, and reports errors.
+    pub async fn begin(&mut self, layout: &Layout) {
+        let run_dir = layout.run_dir.clone();
+        let suspend = move || {
+            let mut session = Session::connect(&run_dir).ok()?;
+            session.send(Request::Withdraw).and_then(|()| session.send(Request::Suspend)).ok().map(|()| session)
+        };
+        self.session = tokio::task::spawn_blocking(suspend).await.ok().flatten();
+        if self.session.is_some() {
+            if let Ok(runtime) = runtime(layout).await {
+                drop(self.stop_containers(layout, &runtime).await);
+            }
+        } else if let Ok((client, node)) = crate::images::node_client(&layout.agent_dir()) {
+            self.api_pods = shutdown::list_pods(&[client], &node).await.map(|(_, pods)| pods).unwrap_or_default();
+        }
+    }
+
+    async fn stop_containers(&self, layout: &Layout, runtime: &Runtime) -> Result<()> {
+        let termination = Termination {
+            runtime,
+            kubelet_root: &layout.agent_dir().join("kubelet"),
+            api_pods: &self.api_pods,
+            periods: &[],
+            timeout: self.timeout,
+            progress: &self.progress,
+        };
+        Ok(Box::pin(termination.run()).await?)
+    }
+}
+
 /// Terminates the pods and their shims, and removes their cgroups. The kubelet must not be running.
-pub(super) async fn terminate(layout: &Layout) -> Result<()> {
+pub(super) async fn terminate(layout: &Layout, shutdown: &Shutdown) -> Result<()> {
     let sandboxes = list(&sandbox_root(layout))?;
     let hierarchies = Hierarchies::detect(&layout.cgroup_root).context("detect the cgroup hierarchies")?;
-    remove_cri_pods(layout, &hierarchies).await?;
+    let file = endpoint_file(&layout.run_dir);
+    let context = || format!("remove the pods of the CRI runtime (to leave them, delete {})", file.display());
+    let runtime = runtime(layout).await.with_context(context)?;
+    let stopped = shutdown.stop_containers(layout, &runtime).await;
+    match (&runtime, stopped) {
+        (Runtime::Cri(_), Err(error)) => return Err(error.context(context())),
+        (Runtime::Cri(cri), Ok(())) => remove_cri_pods(layout, cri).await.with_context(context)?,
+        (Runtime::Embedded(_), Err(error)) => (shutdown.progress)(&format!("Ignoring an error: {error:#}")),
+        (Runtime::Embedded(_), Ok(())) => {}
+    }
     // A sandbox without a record has no cgroup yet.
     let cgroups: Vec<String> = sandboxes.iter().filter_map(|at| pod_cgroup(&fs::read(at.join("record.json")).ok()?)).collect();
     let directories: Vec<PathBuf> = cgroups.iter().filter_map(|cgroup| hierarchies.folder("memory", cgroup)).collect();
@@ -52,29 +112,19 @@ pub(super) async fn terminate(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// If the node has used a CRI runtime, terminates and removes that runtime's pods. Images are kept.
-async fn remove_cri_pods(layout: &Layout, hierarchies: &Hierarchies) -> Result<()> {
-    let file = endpoint_file(&layout.run_dir);
-    let Ok(endpoint) = fs::read_to_string(&file) else { return Ok(()) };
-    let remove = async {
-        let options = cri::Options {
-            endpoint: endpoint.parse().map_err(anyhow::Error::msg)?,
-            hierarchies: hierarchies.clone(),
-            cgroup_driver: None,
-            data: layout.data_dir.clone(),
-            pod_ranges: watch::channel(Vec::new()).1,
-            load_balancers: None,
-            pulls_max: 1,
-        };
-        let runtime = cri::Cri::start(options).await;
-        let containers = runtime.list_containers().await?;
-        futures::future::try_join_all(containers.iter().map(|one| runtime.stop_container(&one.id, GRACE_PERIOD))).await?;
-        for sandbox in runtime.list_sandboxes().await? {
-            runtime.remove_sandbox(&sandbox.id).await?;
-        }
-        anyhow::Ok(fs::remove_file(&file)?)
-    };
-    remove.await.with_context(|| format!("remove the pods of {endpoint} (to leave them, delete {})", file.display()))
+/// The node's runtime: the CRI runtime that it has used since its boot, or else the embedded one.
+async fn runtime(layout: &Layout) -> Result<Runtime> {
+    let Ok(endpoint) = fs::read_to_string(endpoint_file(&layout.run_dir)) else { return Ok(Runtime::embedded(&layout.run_dir)) };
+    let hierarchies = Hierarchies::detect(&layout.cgroup_root).context("detect the cgroup hierarchies")?;
+    Ok(Runtime::Cri(Runtime::cri(endpoint.parse().map_err(anyhow::Error::msg)?, hierarchies, &layout.data_dir).await))
+}
+
+/// Removes the pods of a CRI runtime. Images are kept.
+async fn remove_cri_pods(layout: &Layout, runtime: &Cri) -> Result<()> {
+    for sandbox in runtime.list_sandboxes().await? {
+        runtime.remove_sandbox(&sandbox.id).await?;
+    }
+    Ok(fs::remove_file(endpoint_file(&layout.run_dir))?)
 }
 
 /// The cgroup in a sandbox's record. Anything but a pod's cgroup is rejected, because its processes are about to be killed.

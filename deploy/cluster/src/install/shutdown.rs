@@ -11,9 +11,15 @@ use nix::{
     unistd::Pid,
 };
 
-use super::{command, config::Layout, containers};
+use super::{
+    command,
+    config::Layout,
+    containers::{self, Shutdown},
+};
 use crate::protocol::Role;
 
+/// The limit for the pods' grace periods. It leaves time for the other steps within the unit's `TimeoutStopSec`.
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Terminates the pods if the machine is shutting down. `main_pid` is the service's main process, or `None` if it has exited.
@@ -30,5 +36,5 @@ pub async fn on_stop(role: Role, main_pid: Option<i32>) -> Result<()> {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-    containers::terminate(&layout).await
+    containers::terminate(&layout, &Shutdown::new(STOP_TIMEOUT, |message| eprintln!("{message}"))).await
 }

@@ -15,13 +15,15 @@ use kontiki_host::files::remove_if_exists;
 use kontiki_kubelet::{
     network::{cni, pod::host_interface, routes::Mode},
     root_dir,
+    shutdown::control,
 };
 use kontiki_node::agent::{HEALTH_PORT, detection};
 
 use super::{
     Progress,
     config::{self, Layout},
-    containers, file_name, list, mount_dependency, mounts,
+    containers::{self, Shutdown},
+    file_name, list, mount_dependency, mounts,
     network::{self, Owned},
     purge, read_optional, remove_if_empty, service, unit,
 };
@@ -37,22 +39,27 @@ pub struct Uninstalled {
 }
 
 /// Removes each service that has a configuration file. With `purge`, also deletes its data and that file.
-pub async fn uninstall(purge: bool, progress: Progress) -> Result<Vec<Uninstalled>> {
+/// `stop_timeout` limits the wait for the containers.
+pub async fn uninstall(purge: bool, stop_timeout: Duration, progress: Progress) -> Result<Vec<Uninstalled>> {
     super::check_host()?;
     let layouts = [Role::Server, Role::Agent].into_iter().filter_map(|role| Layout::read(role).transpose());
     let layouts = layouts.collect::<Result<Vec<_>>>()?;
+    let mut shutdown = Shutdown::new(stop_timeout, progress);
     for layout in &layouts {
         progress(&format!("Stopping {}...", unit::name(layout.role)));
+        if layout.is_node && service::status(layout.role).await?.is_active {
+            Box::pin(shutdown.begin(layout)).await;
+        }
         service::stop(layout.role).await?;
     }
     let mut removed = Vec::new();
     for layout in &layouts {
-        removed.push(remove(layout, purge, progress).await?);
+        removed.push(Box::pin(remove(layout, purge, &shutdown, progress)).await?);
     }
     Ok(removed)
 }
 
-async fn remove(layout: &Layout, purge: bool, progress: Progress) -> Result<Uninstalled> {
+async fn remove(layout: &Layout, purge: bool, shutdown: &Shutdown, progress: Progress) -> Result<Uninstalled> {
     let _lock = lock(&layout.state_dir())?;
     // A corrupt state file must not prevent the removal. Without the state, routes to other nodes remain until the next boot.
     let state = State::read(&layout.state_dir()).unwrap_or_else(|error| {
@@ -61,7 +68,7 @@ async fn remove(layout: &Layout, purge: bool, progress: Progress) -> Result<Unin
     });
     if layout.is_node && containers::sandbox_root(layout).exists() {
         progress("Removing containers, mounts and network settings...");
-        remove_node(layout, state.as_ref(), progress).await?;
+        remove_node(layout, state.as_ref(), shutdown, progress).await?;
     }
     if layout.is_node && layout.agent_dir().join("kubelet").exists() {
         remove_if_empty(Path::new(root_dir::DEFAULT_PATH));
@@ -105,11 +112,15 @@ fn lock(directory: &Path) -> Result<Option<File>> {
     }
 }
 
-async fn remove_node(layout: &Layout, state: Option<&State>, progress: Progress) -> Result<()> {
+async fn remove_node(layout: &Layout, state: Option<&State>, shutdown: &Shutdown, progress: Progress) -> Result<()> {
     let health = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, HEALTH_PORT).into(), Duration::from_secs(1));
     ensure!(health.is_err(), "another kubelet listens on port {HEALTH_PORT} and may own the containers; stop it first");
     kontiki_proxy::ingress::stop(&layout.run_dir).await;
-    containers::terminate(layout).await?;
+    containers::terminate(layout, shutdown).await?;
+    if layout.agent_dir().exists() {
+        // What the containers have saved is reported as kept.
+        kontiki_node::files::sync_file_system(&layout.agent_dir())?;
+    }
     // CNI DEL can fail if the network plugin is already uninstalled; that must not prevent removing the node.
     for error in cni::Manager::open(&layout.agent_dir(), cni::DEFAULT_TIMEOUT, None).delete_due().await {
         progress(&format!("Ignoring an error: {error:#}"));
@@ -133,6 +144,7 @@ async fn remove_node(layout: &Layout, state: Option<&State>, progress: Progress)
     let mut files = list(&layout.run_dir)?;
     files.retain(|file| file_name(file).starts_with("kontiki-shim"));
     files.extend(detection::FILES.map(|name| layout.run_dir.join(name)));
+    files.push(layout.run_dir.join(control::SOCKET));
     // Delete the sandbox directory last: once it is gone, a repeated uninstall skips this function.
     files.extend([layout.run_dir.join("program"), sandboxes]);
     mounts::remove_all(&files)?;

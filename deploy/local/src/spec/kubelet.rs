@@ -13,9 +13,6 @@ const HEADER: &str = "\
 const DEFAULTS: &str = "\
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
-# `kontiki node stop` gives pods this long to terminate; the last part is reserved for critical pods.
-shutdownGracePeriod: 20s
-shutdownGracePeriodCriticalPods: 5s
 # The disk is the host's, so evicting pods or removing images would not free it. The kubelet's own defaults are
 # nodefs.available: 10%, imagefs.available: 15%, and image garbage collection from 85%.
 evictionHard:
@@ -35,10 +32,6 @@ pub fn render(overrides: &Map<String, Value>, static_pods: &Path) -> Result<Stri
         return Ok(format!("{HEADER}{defaults}"));
     }
     let mut document: Value = serde_norway::from_str(&defaults)?;
-    if overrides.keys().any(|field| field.starts_with("shutdownGracePeriod")) {
-        // These fields constrain each other, so a default could invalidate the user's value.
-        json_patch::merge(&mut document, &json!({ "shutdownGracePeriod": null, "shutdownGracePeriodCriticalPods": null }));
-    }
     json_patch::merge(&mut document, &Value::Object(overrides.clone()));
     Ok(format!("{HEADER}{}", serde_norway::to_string(&document)?))
 }

@@ -160,6 +160,7 @@ pub async fn run_with(
         image_credentials: Arc::new(image_credentials),
         configuration: Arc::new(configuration),
         machine_stops,
+        shutdown_socket: options.run_dir.join(kontiki_kubelet::shutdown::control::SOCKET),
     };
     let proxy = kontiki_proxy::Options {
         client: client.clone(),

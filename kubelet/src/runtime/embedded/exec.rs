@@ -17,7 +17,10 @@ use tokio::{
     sync::{mpsc, oneshot},
 };
 
-use super::{Embedded, failed, shim::Replies};
+use super::{
+    Embedded, failed,
+    shim::{Replies, Shim},
+};
 use crate::runtime::{ExecRequest, ExecResult, ExecSession, RuntimeError};
 
 /// Maximum bytes captured from each output stream of a synchronous command.
@@ -62,6 +65,33 @@ async fn capture(mut from: pipe::Receiver) -> Vec<u8> {
     kept
 }
 
+/// Runs a command in a container of `shim` and waits for it, at most `timeout`.
+pub(super) async fn run_to_completion(
+    shim: &Shim,
+    id: &str,
+    command: Vec<String>,
+    timeout: Duration,
+) -> Result<ExecResult, RuntimeError> {
+    let request = Request::Exec(ExecProcess { id: id.to_owned(), command, stdin: false, tty: false, kill_on_close: true });
+    let run = async {
+        let ((out, out_far), (err, err_far)) = (pipe_pair()?, pipe_pair()?);
+        let (out, err) = (reader(out)?, reader(err)?);
+        let answer = shim.call(request, vec![out_far, err_far]).await?;
+        let mut replies = Replies::new(answer)?;
+        // A background child may hold the streams open, so wait for the command's exit instead of EOF.
+        let (stdout, stderr) = (tokio::spawn(capture(out)), tokio::spawn(capture(err)));
+        let exit_code = exit_code(&mut replies).await?;
+        let drained = async { (stdout.await.unwrap_or_default(), stderr.await.unwrap_or_default()) };
+        let (stdout, stderr) = tokio::time::timeout(Duration::from_secs(1), drained).await.unwrap_or_default();
+        anyhow::Ok(ExecResult { stdout, stderr, exit_code })
+    };
+    match tokio::time::timeout(timeout, run).await {
+        Ok(result) => result.map_err(|error| failed("exec", error)),
+        // Dropping the connection made the shim kill the command.
+        Err(_) => Err(RuntimeError::Timeout(timeout)),
+    }
+}
+
 impl Embedded {
     fn exec_request(&self, id: &str, command: Vec<String>, stdin: bool, tty: bool) -> Result<(String, Request), RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
@@ -76,24 +106,8 @@ impl Embedded {
         command: Vec<String>,
         timeout: Duration,
     ) -> Result<ExecResult, RuntimeError> {
-        let (sandbox, request) = self.exec_request(id, command, false, false)?;
-        let run = async {
-            let ((out, out_far), (err, err_far)) = (pipe_pair()?, pipe_pair()?);
-            let (out, err) = (reader(out)?, reader(err)?);
-            let answer = self.shim(&sandbox).call(request, vec![out_far, err_far]).await?;
-            let mut replies = Replies::new(answer)?;
-            // A background child may hold the streams open, so wait for the command's exit instead of EOF.
-            let (stdout, stderr) = (tokio::spawn(capture(out)), tokio::spawn(capture(err)));
-            let exit_code = exit_code(&mut replies).await?;
-            let drained = async { (stdout.await.unwrap_or_default(), stderr.await.unwrap_or_default()) };
-            let (stdout, stderr) = tokio::time::timeout(Duration::from_secs(1), drained).await.unwrap_or_default();
-            anyhow::Ok(ExecResult { stdout, stderr, exit_code })
-        };
-        match tokio::time::timeout(timeout, run).await {
-            Ok(result) => result.map_err(|error| failed("exec", error)),
-            // Dropping the connection made the shim kill the command.
-            Err(_) => Err(RuntimeError::Timeout(timeout)),
-        }
+        let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+        run_to_completion(&self.shim(&record.sandbox_id), id, command, timeout).await
     }
 
     /// Runs a command with its streams attached.

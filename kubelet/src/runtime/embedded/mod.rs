@@ -9,6 +9,7 @@ mod attach;
 mod capabilities;
 mod cdi;
 mod container;
+mod detached;
 mod devices;
 mod exec;
 mod names;
@@ -43,6 +44,7 @@ use kontiki_shim::protocol::Request;
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 
+pub use self::detached::Detached;
 use self::state::State;
 use super::{
     CgroupDetails, CgroupManager, Container, ContainerConfig, ContainerState, ContainerStats, ExecRequest, ExecResult,

@@ -1,6 +1,6 @@
 //! Identifiers and paths of sandboxes and containers.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rand::RngCore;
 
@@ -16,10 +16,14 @@ pub fn identifier() -> String {
     hex::encode(bytes)
 }
 
+pub fn sandbox_directory(run_dir: &Path, id: &str) -> PathBuf {
+    run_dir.join("sandboxes").join(&id[..id.len().min(DIRECTORY_DIGITS)])
+}
+
 impl Options {
     /// A sandbox's directory. It does not survive a reboot.
     pub(super) fn sandbox(&self, id: &str) -> PathBuf {
-        self.run.join("sandboxes").join(&id[..id.len().min(DIRECTORY_DIGITS)])
+        sandbox_directory(&self.run, id)
     }
 
     /// A container's bundle directory, inside its sandbox's directory.

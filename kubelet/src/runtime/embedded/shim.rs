@@ -47,6 +47,10 @@ impl Shim {
         Self { directory }
     }
 
+    pub fn has_socket(&self) -> bool {
+        self.directory.join(SOCKET).exists()
+    }
+
     /// Starts the shim, waits until it listens, and returns its PID. `ended` is called when it exits.
     pub async fn start(&self, program: &Path, settings: &Settings, ended: impl FnOnce() + Send + 'static) -> Result<u32> {
         fs::write(self.directory.join(SETTINGS), serde_json::to_vec(settings)?).context("write the shim's settings")?;

@@ -1,0 +1,96 @@
+//! Records the containers that a shutdown stops before they have finished their work.
+//!
+//! Many programs exit with code 0 on their stop signal. Without the record, the kubelet would report such a Job as succeeded.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use k8s_openapi::api::core::v1::Pod;
+
+use super::checkpoint::pod_directory;
+use crate::{
+    disk,
+    pods::model::{self, Observed},
+    runtime::{Container, ContainerState},
+};
+
+/// The exit code of a process that SIGTERM has ended.
+const EXIT_CODE: i32 = 143;
+const REASON: &str = "NodeShutdown";
+const MESSAGE: &str = "The node's shutdown interrupted the container, which then exited with code 0.";
+
+/// The file with the ID of the last interrupted instance of a container.
+fn file(kubelet_root: &Path, pod: &Pod, container: &Container) -> PathBuf {
+    pod_directory(kubelet_root, model::uid(pod)).join(format!("interrupted-{}", container.name))
+}
+
+/// Whether exit code 0 means that the container's work is done.
+fn runs_to_completion(pod: &Pod, name: &str) -> bool {
+    let own_policy = model::container(pod, name).and_then(|spec| spec.restart_policy.clone());
+    match own_policy {
+        Some(policy) => policy != "Always",
+        None => model::restart_policy(pod) != "Always" || model::list_of(pod, name) == "initContainers",
+    }
+}
+
+/// Durably records a running container as interrupted. Must precede its `preStop` hook and its stop signal.
+pub(super) fn record(kubelet_root: &Path, pod: &Pod, container: &Container) -> io::Result<()> {
+    if !runs_to_completion(pod, &container.name) {
+        return Ok(());
+    }
+    disk::replace(&file(kubelet_root, pod, container), &container.id)
+}
+
+/// Turns the successful exit of each interrupted container into a failure, to which the restart policy then applies.
+pub fn apply(kubelet_root: &Path, pod: &Pod, observed: &mut Observed) {
+    for container in &mut observed.containers {
+        let has_succeeded = container.state == ContainerState::Exited && container.exit_code == 0;
+        if has_succeeded
+            && runs_to_completion(pod, &container.name)
+            && disk::read::<String>(&file(kubelet_root, pod, container)).is_ok_and(|id| id.as_ref() == Some(&container.id))
+        {
+            container.exit_code = EXIT_CODE;
+            container.reason = REASON.to_owned();
+            container.message = MESSAGE.to_owned();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::pods::lost_containers::last_seen;
+
+    fn completed(name: &str, id: &str) -> Container {
+        let id = format!("kontiki://{id}");
+        let status = json!({"name": name, "containerID": id, "state": {"terminated": {"exitCode": 0, "containerID": id}}});
+        last_seen(&serde_json::from_value(status).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn only_interrupted_work_counts_as_failed() {
+        for (policy, name, exit_code) in [
+            ("Never", "main", EXIT_CODE),
+            ("OnFailure", "main", EXIT_CODE),
+            ("Always", "init", EXIT_CODE),
+            ("Always", "main", 0),
+            ("Never", "sidecar", 0),
+        ] {
+            let init = json!([{"name": "init"}, {"name": "sidecar", "restartPolicy": "Always"}]);
+            let spec = json!({"restartPolicy": policy, "initContainers": init, "containers": [{"name": "main"}]});
+            let pod: Pod = serde_json::from_value(json!({"metadata": {"uid": "u"}, "spec": spec})).unwrap();
+            let root = tempfile::tempdir().unwrap();
+            std::fs::create_dir_all(pod_directory(root.path(), "u")).unwrap();
+            record(root.path(), &pod, &completed(name, "stopped")).unwrap();
+            let containers = vec![completed(name, "stopped"), completed(name, "next")];
+            let mut observed = Observed { containers, ..Observed::default() };
+            apply(root.path(), &pod, &mut observed);
+            let codes: Vec<i32> = observed.containers.iter().map(|container| container.exit_code).collect();
+            assert_eq!(codes, [exit_code, 0], "{policy} {name}");
+        }
+    }
+}
