@@ -49,7 +49,12 @@ pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
     writer.write_all(&serde_json::to_vec(value)?)?;
     writer.sync_all()?;
     fs::rename(fresh, file)?;
-    file.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    sync_parent(file)
+}
+
+/// Makes the creation, renaming or removal of `path` durable.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 /// Reads a JSON file. Returns `None` if it does not exist.

@@ -4,6 +4,7 @@ use std::{
     fs::{self, File},
     io::{self, Write},
     path::Path,
+    process::Command,
 };
 
 use anyhow::{Result, ensure};
@@ -16,10 +17,28 @@ use kontiki_chaos_tests::{
 use serde_json::{Value, json};
 use tar::{Builder, EntryType, Header};
 
-pub const TESTS: &[(&str, crate::Test)] =
-    &[("an_imported_image_runs_as_under_containerd", an_imported_image_runs_as_under_containerd)];
+pub const TESTS: &[(&str, crate::Test)] = &[
+    ("an_imported_image_runs_as_under_containerd", an_imported_image_runs_as_under_containerd),
+    ("an_imported_image_survives_a_power_cut", an_imported_image_survives_a_power_cut),
+];
 
 const IMAGE: &str = "app:1";
+
+/// A copy of a loop device's file has only what the file system has written, like a disk after a power cut.
+fn an_imported_image_survives_a_power_cut(host: &Host) -> Result<()> {
+    let shell = |script: &str| text(&Command::new("sh").args(["-ec", script]).current_dir(host.directory()).output()?);
+    host.write("app.tar.gz", archive()?)?;
+    shell("truncate -s 64M disk; mkfs.ext4 -q disk; mkdir before after; mount -o loop,commit=600 disk before")?;
+    let check = || {
+        host.kontiki(&["image", "import", "app.tar.gz", "--data-dir", "before"])?;
+        shell("cp disk cut; mount -o loop cut after")?;
+        let images = host.kontiki(&["image", "list", "--data-dir", "after"])?;
+        ensure!(images.contains(IMAGE), "{images}");
+        shell("diff -r --no-dereference -x pipe before/images/layers after/images/layers").map(drop)
+    };
+    let checked = check();
+    checked.and(shell("umount before after").map(drop))
+}
 
 fn an_imported_image_runs_as_under_containerd(host: &Host) -> Result<()> {
     host.up(&[])?;

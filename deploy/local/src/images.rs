@@ -36,7 +36,9 @@ pub fn note_imported<'a>(paths: &Paths, ids: impl Iterator<Item = &'a str>) -> R
     if !paths.layers().exists() {
         return Ok(());
     }
-    open_log(&path)?.write_all(lines.as_bytes()).with_context(|| format!("write {}", path.display()))
+    let mut list = open_log(&path)?;
+    let written = list.write_all(lines.as_bytes()).and_then(|()| list.sync_all());
+    written.and_then(|()| fs::File::open(paths.layers())?.sync_all()).with_context(|| format!("write {}", path.display()))
 }
 
 /// Copies the imported images that existing nodes still have to a new node. Pulled images are not copied, because they may be

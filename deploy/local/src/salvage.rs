@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use kontiki_api::node_volume::NodeVolume;
 use kontiki_cluster::backup::secret;
 use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_node::files::sync_file_system;
 
 use crate::paths::Paths;
 
@@ -36,7 +37,9 @@ pub(super) fn new_directory(paths: &Paths, label: &str) -> PathBuf {
 pub(super) fn move_into(path: &Path, directory: &Path) -> Result<()> {
     let Some(name) = path.file_name().filter(|_| path.exists()) else { return Ok(()) };
     create_private(directory)?;
-    fs::rename(path, directory.join(name)).with_context(|| format!("move {} to {}", path.display(), directory.display()))
+    fs::rename(path, directory.join(name)).with_context(|| format!("move {} to {}", path.display(), directory.display()))?;
+    // The caller reports the new location, and may delete the old one's parent.
+    sync_file_system(directory)
 }
 
 fn volume_directory(paths: &Paths, node: &str) -> PathBuf {
@@ -83,8 +86,10 @@ pub(super) fn backups(paths: &Paths, node: &str) -> Result<Option<PathBuf>> {
         if let Some(secret) = secrets.iter().find(|secret| secrets.len() == 1 || secret::decrypts(secret, &backup.path())) {
             write_atomically(&copy.with_extension("secret"), &kontiki_node::files::read(secret)?, SECRET)?;
         }
-        let copied = fs::copy(backup.path(), &copy).and_then(|_| fs::File::open(&copy)?.sync_all());
-        copied.with_context(|| format!("write {}", copy.display()))?;
+        fs::copy(backup.path(), &copy).with_context(|| format!("write {}", copy.display()))?;
     }
-    Ok((!backups.is_empty()).then_some(kept))
+    if backups.is_empty() {
+        return Ok(None);
+    }
+    sync_file_system(&kept).map(|()| Some(kept))
 }

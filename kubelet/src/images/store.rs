@@ -276,10 +276,10 @@ impl ImageStore {
     pub fn remove(&self, image: &str) -> io::Result<()> {
         let alone = self.lock()?;
         let Some(record) = self.find(image) else { return Ok(()) };
-        let (file, directory) = (self.path(&record.id), self.root.join("images"));
+        let file = self.path(&record.id);
         ignore_not_found(fs::remove_file(&file)).map_err(at(&file))?;
         // Sync the removal before deleting layers, so that a power failure cannot restore a record without its layers.
-        File::open(&directory).and_then(|directory| directory.sync_all()).map_err(at(&directory))?;
+        disk::sync_parent(&file).map_err(at(&file))?;
         drop(alone);
         self.collect_layers()
     }
@@ -320,7 +320,8 @@ impl ImageStore {
         let bytes = serde_json::to_vec(record)?;
         let written = File::create(&*temporary).and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()));
         let path = self.path(&record.id);
-        written.and_then(|()| fs::rename(&*temporary, &path)).map_err(at(&path))
+        written.and_then(|()| fs::rename(&*temporary, &path)).map_err(at(&path))?;
+        disk::sync_parent(&path).map_err(at(&path))
     }
 }
 

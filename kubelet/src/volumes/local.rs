@@ -22,6 +22,8 @@ pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
         fs::create_dir_all(&path)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o777))?;
     }
+    // The provisioner creates the PersistentVolume next, and no pod could start if a power failure lost its directory.
+    path.ancestors().take(3).try_for_each(|directory| fs::File::open(directory)?.sync_all())?;
     Ok(path)
 }
 

@@ -25,6 +25,8 @@ pub(super) async fn reload_units() -> Result<()> {
 pub(super) async fn set_enabled(role: Role, is_enabled: bool) -> Result<()> {
     if status(role).await?.is_enabled != is_enabled {
         systemctl(&[if is_enabled { "enable" } else { "disable" }, "--no-reload"], role).await?;
+        // systemctl does not sync the link that decides whether the service starts after a power failure.
+        kontiki_node::files::sync_file_system("/etc/systemd/system".as_ref())?;
     }
     Ok(())
 }

@@ -14,6 +14,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use kontiki_host::files::{create_directory, remove_if_exists};
 use kontiki_kubelet::images::{ImageRecord, Import, Imported, Source};
+use kontiki_node::files::sync_file_system;
 use sha2::{Digest, Sha256};
 
 use super::{Programs, SOCKET};
@@ -67,6 +68,7 @@ fn publish(paths: &Paths, spec: &ClusterSpec, staging: &Path, images: &[ImageRec
             File::open(&staged)?.sync_all()?;
             fs::rename(&staged, directory(paths).join(name))?;
         }
+        File::open(directory(paths))?.sync_all()?;
         let load = |node: &Node| {
             let Some(init) = faults::running(paths, node) else { return Ok(()) };
             let socket = format!("/proc/{init}/root{SOCKET}");
@@ -106,6 +108,8 @@ fn load(paths: &Paths, node: &str, socket: &str, name: &str) -> Result<()> {
         std::thread::sleep(POLL);
     }
     ctr(paths, socket, "import", &[directory(paths).join(name)])?;
+    // containerd does not sync the layers that it unpacks, and the marker prevents a second import.
+    sync_file_system(&markers)?;
     fs::write(markers.join(name), "").with_context(|| format!("write to {}", markers.display()))
 }
 
