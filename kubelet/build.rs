@@ -1,7 +1,9 @@
-//! Generates the CRI client with protox, so that no `protoc` has to be installed.
+//! Generates the clients of CRI and containerd with protox, so that no `protoc` has to be installed.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    tonic_prost_build::configure().build_server(false).compile_fds(protox::compile(["cri.proto"], ["proto"])?)?;
+    tonic_prost_build::configure()
+        .build_server(false)
+        .compile_fds(protox::compile(["cri.proto", "snapshots.proto"], ["proto"])?)?;
     Ok(())
 }

@@ -5,6 +5,7 @@
 //! Invariant: a status reports only what has happened, and stopping the kubelet stops no container.
 
 mod allocatable;
+mod anonymous_volumes;
 pub mod apparmor;
 pub mod cgroups;
 pub mod configuration;

@@ -18,7 +18,7 @@ use kontiki_chaos_tests::{
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::{egress::records, registries::Registry};
+use super::{compose_volumes, egress::records, registries::Registry};
 use crate::safety::stops;
 
 pub const TESTS: &[(&str, crate::Test)] =
@@ -80,13 +80,14 @@ fn all(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// containerd keeps the exit codes of stopped containers over a reboot, unlike the embedded runtime.
+/// Unlike the embedded runtime, containerd keeps exit codes over a reboot, and has an image's files in its own store.
 fn orderly_stop(host: &Host) -> Result<()> {
     start(host)?;
     stops::start_pods(host, |arguments| host.kontiki(arguments))?;
     host.kontiki(&["node", "stop", "server-1"])?;
     host.kontiki(&["node", "start", "server-1"])?;
-    stops::pods_run_again(host, 1)
+    stops::pods_run_again(host, 1)?;
+    compose_volumes::data_survives_an_update(host)
 }
 
 /// Starts an offline cluster whose only registry is a mirror on the host, with a private CA and a password.

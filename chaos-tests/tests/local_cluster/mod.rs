@@ -4,6 +4,7 @@ mod autoscaling;
 mod cluster_dns;
 mod cni;
 mod compose;
+pub mod compose_volumes;
 mod configuration;
 mod containerd;
 mod dashboard;
@@ -29,6 +30,7 @@ const SUITES: &[(&str, &[(&str, Test)])] = &[
     ("cluster_dns", cluster_dns::TESTS),
     ("cni", cni::TESTS),
     ("compose", compose::TESTS),
+    ("compose_volumes", compose_volumes::TESTS),
     ("configuration", configuration::TESTS),
     ("containerd", containerd::TESTS),
     ("dashboard", dashboard::TESTS),

@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::released_binary;
 use crate::{
+    local_cluster::compose_volumes,
     safety::{database, stops},
     wait,
 };
@@ -24,7 +25,18 @@ pub const TESTS: &[(&str, Test)] = &[
         upgrade(host, "0.2.0").and_then(|()| key_rotates_and_tokens_expire(host))
     }),
     ("up_keeps_the_data_and_the_workloads_of_0_3_0", |host| upgrade(host, "0.3.0")),
+    ("up_stops_the_containers_and_keeps_the_compose_volumes_of_0_3_0", compose_project_keeps_its_data),
 ];
+
+fn compose_project_keeps_its_data(host: &Host) -> Result<()> {
+    let released = released_binary("0.3.0")?;
+    run(host, &released, &["up", "--servers", "1", "--agents", "0"])?;
+    compose_volumes::start_project(host, |arguments| run(host, &released, arguments))?;
+    stops::start_pods(host, |arguments| run(host, &released, arguments))?;
+    host.kontiki(&["up"])?;
+    stops::pods_run_again(host, 1)?;
+    compose_volumes::project_keeps_its_data(host)
+}
 
 fn upgrade(host: &Host, version: &str) -> Result<()> {
     // Other tests may run the released binary concurrently. A private copy identifies this test's processes.

@@ -181,7 +181,8 @@ fn copy_file(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
     if metadata.is_symlink() {
         symlink(fs::read_link(from)?, to)?;
     } else if metadata.is_file() {
-        fs::copy(from, to)?;
+        // Never open an existing file: in a volume, another process may have put a device there.
+        io::copy(&mut fs::File::open(from)?, &mut fs::File::create_new(to)?)?;
     } else {
         mknod(to, SFlag::from_bits_truncate(metadata.mode() & SFlag::S_IFMT.bits()), Mode::empty(), metadata.rdev())?;
     }

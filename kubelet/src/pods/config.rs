@@ -16,10 +16,10 @@ use super::{
     resize::{is_limited, pod_level, sized},
 };
 use crate::{
-    Options,
+    Options, anonymous_volumes,
     cgroups::huge_pages::{PREFIX, Pages},
     network::host_ports::HostPort,
-    runtime::{ContainerConfig, Device, Mount, Processes, Resources, SandboxConfig, Seccomp},
+    runtime::{ContainerConfig, Device, Mount, Processes, RETAINED_LAYER, Resources, SandboxConfig, Seccomp},
 };
 
 /// The container label that records the spec's image at creation time.
@@ -313,6 +313,9 @@ pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConf
         ("io.kubernetes.container.name", &spec.name),
         (IMAGE, spec.image.as_deref().unwrap_or_default()),
     ];
+    let is_legacy = anonymous_volumes::legacy_container(pod).is_some_and(|legacy| legacy.name == spec.name);
+    let layer_key = anonymous_volumes::layer_key(pod, model::uid(pod)).filter(|_| is_legacy);
+    let labels = labels.into_iter().chain(layer_key.as_deref().map(|key| (RETAINED_LAYER, key)));
     let stop_signal = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.stop_signal.clone());
     let mut supplemental_groups = pod_security.supplemental_groups.unwrap_or_default();
     supplemental_groups.extend(pod_security.fs_group);
@@ -322,7 +325,7 @@ pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConf
         command: expand(&spec.command),
         args: expand(&spec.args),
         working_dir: spec.working_dir.clone().unwrap_or_default(),
-        labels: labels.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+        labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
         log_path: log_path(&spec.name, parts.attempt),
         resources: Resources {
             oom_score_adj: oom_score_of(pod, spec, parts.memory_capacity),

@@ -69,6 +69,8 @@ impl Worker {
         };
         // Check again, because a pull can take minutes and the claims' storage is known only now.
         self.check_claims(pod, spec, &around.storage).await?;
+        let anonymous = Box::pin(self.with_anonymous_volumes(pod, spec, image.as_deref(), &around.directories)).await?;
+        let spec = anonymous.as_ref().unwrap_or(spec);
         let processes = processes(pod, &spec.name, observed);
         let config = self.build_config(pod, spec, around, image, attempt, processes).await.map_err(|message| {
             self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {message}"));

@@ -21,6 +21,7 @@ use tokio::sync::{Notify, broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    anonymous,
     drivers::Drivers,
     environment::Service,
     handle::Handle,
@@ -156,6 +157,9 @@ impl Manager {
         let mut sweep = tokio::time::interval(Duration::from_secs(1));
         loop {
             if orphan_removal.is_none() && self.pods.is_synced() && self.services.is_synced() {
+                anonymous::retain_layers(&self.options, &self.pods).await;
+                let layers = anonymous::maintain_layers(self.options.clone(), self.pods.clone());
+                tokio::spawn(cancel.clone().run_until_cancelled_owned(layers));
                 orphan_removal =
                     Some(tokio::spawn(remove_orphans(self.options.clone(), self.drivers.clone(), self.pods.clone())));
                 let tiers =

@@ -7,6 +7,7 @@
 mod actions;
 mod admission;
 mod allocation;
+mod anonymous;
 pub mod back_off;
 mod claim_guard;
 mod claim_users;

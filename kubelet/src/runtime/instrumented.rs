@@ -1,14 +1,18 @@
 //! A runtime wrapper that counts and times operations.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use tokio::{sync::broadcast, time::Instant};
 
 use super::{
     CgroupDetails, CgroupManager, Container, ContainerConfig, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
-    ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RuntimeError, RuntimeService, RuntimeStatus,
-    Sandbox, SandboxConfig, SandboxStats,
+    ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RetainedLayer, RuntimeError, RuntimeService,
+    RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
 };
 use crate::{cgroups::CgroupDriver, images::Found, metrics};
 
@@ -117,6 +121,14 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
         timed("update_container", self.0.pin_container(id, cpus)).await
     }
 
+    async fn retain_layers(&self, layers: Vec<RetainedLayer>) {
+        self.0.retain_layers(layers).await;
+    }
+
+    fn retained_layer(&self, key: &str) -> Option<PathBuf> {
+        self.0.retained_layer(key)
+    }
+
     fn events(&self) -> broadcast::Receiver<String> {
         self.0.events()
     }
@@ -148,6 +160,14 @@ impl ImageService for Instrumented<dyn ImageService> {
 
     async fn mount_image(&self, image: &str, at: &Path) -> Result<ImageVolume, RuntimeError> {
         self.0.mount_image(image, at).await
+    }
+
+    async fn declared_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
+        self.0.declared_volumes(image).await
+    }
+
+    async fn layers(&self, image: &str) -> Result<Option<Vec<PathBuf>>, RuntimeError> {
+        self.0.layers(image).await
     }
 }
 

@@ -10,6 +10,7 @@ pub mod embedded;
 pub mod instrumented;
 mod masked_paths;
 mod registry_auth;
+mod retained_layers;
 mod seccomp;
 mod services;
 mod stats;
@@ -22,6 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 
 pub use self::{
     registry_auth::RegistryAuth,
+    retained_layers::{PreviousContainer, RETAINED_LAYER, RetainedLayer},
     seccomp::Seccomp,
     services::{CgroupManager, ImageMount, ImageService, ImageVolume, PortStream, RuntimeService},
     stats::{

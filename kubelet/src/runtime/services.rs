@@ -13,7 +13,7 @@ use tokio::{
 
 use super::{
     CgroupDetails, Container, ContainerConfig, ContainerState, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
-    NodeStats, RegistryAuth, Resources, RuntimeError, RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
+    NodeStats, RegistryAuth, Resources, RetainedLayer, RuntimeError, RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
 };
 use crate::{cgroups::CgroupDriver, images::Found};
 
@@ -95,6 +95,13 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn update_container(&self, id: &str, resources: Resources) -> Result<(), RuntimeError>;
     /// Moves a running container to these CPUs, such as `0,2-3`.
     async fn pin_container(&self, id: &str, cpus: &str) -> Result<(), RuntimeError>;
+    /// Keeps these writable layers, and deletes those that no container or pod has needed for some time. Only the embedded
+    /// runtime retains layers.
+    async fn retain_layers(&self, _layers: Vec<RetainedLayer>) {}
+    /// The directory of a retained layer, if it exists. It contains the layer as `upper`, and the image's `volumes`.
+    fn retained_layer(&self, _key: &str) -> Option<PathBuf> {
+        None
+    }
     /// UIDs of pods whose sandboxes or containers changed. A receiver that lags must sync all pods.
     fn events(&self) -> broadcast::Receiver<String>;
 }
@@ -117,6 +124,10 @@ pub trait ImageService: Send + Sync + 'static {
     async fn remove_image(&self, image: &str) -> Result<(), RuntimeError>;
     /// Mounts an image's files read-only at a directory of the node, unless the runtime does that itself. Idempotent.
     async fn mount_image(&self, image: &str, at: &Path) -> Result<ImageVolume, RuntimeError>;
+    /// The paths that an image declares with `VOLUME`.
+    async fn declared_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError>;
+    /// The directories of an image's layers for overlayfs, lowest first. `None` if the runtime does not expose them.
+    async fn layers(&self, image: &str) -> Result<Option<Vec<PathBuf>>, RuntimeError>;
 }
 
 /// Sets the limits of the pod and QoS cgroups, and reads the resource usage of containers, pods and the node.

@@ -35,7 +35,7 @@ pub use self::{
     withdraw::{WITHDRAWAL_MAX, withdraw_for_kubelet},
 };
 use crate::{
-    Options,
+    Options, anonymous_volumes,
     health::NodeHealth,
     node,
     pods::{Handle, model},
@@ -105,10 +105,12 @@ async fn release(options: &Options, health: &NodeHealth, pods: &Handle) {
     health.until_reported(REPORT_TIMEOUT).await;
 }
 
-/// Whether a controller can replace the pod on another node.
+/// Whether a controller can replace the pod on another node, without the loss of a volume that is meant to last.
 fn is_replaceable(pod: &Pod) -> bool {
     let mut owners = pod.metadata.owner_references.iter().flatten();
-    !model::is_static(pod) && owners.any(|owner| owner.controller == Some(true) && owner.kind != "DaemonSet")
+    !model::is_static(pod)
+        && !anonymous_volumes::are_tied_to(pod)
+        && owners.any(|owner| owner.controller == Some(true) && owner.kind != "DaemonSet")
 }
 
 /// Terminates each pod with its grace period, and waits for up to `longest` and the status reports.

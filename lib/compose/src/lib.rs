@@ -4,6 +4,7 @@
 //!
 //! <https://github.com/compose-spec/compose-spec/blob/main/spec.md>
 
+pub mod anonymous;
 mod container;
 mod dependencies;
 mod document;
@@ -32,7 +33,7 @@ pub use crate::{
 
 /// Label of every object of a project, except its Namespace.
 pub const PROJECT_LABEL: &str = "compose.kontiki.io/project";
-/// Label with the [`object_name`] of the service that an object belongs to. Claims belong to none.
+/// Label with the [`object_name`] of the service that an object belongs to. The claims of named volumes belong to none.
 pub const SERVICE_LABEL: &str = "compose.kontiki.io/service";
 /// Annotation with a digest of the fields that cannot be updated. If it differs, the object must be recreated.
 pub const IMMUTABLE_ANNOTATION: &str = "compose.kontiki.io/immutable-fields";

@@ -7,7 +7,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
 use crate::{
-    SERVICE_LABEL,
+    SERVICE_LABEL, anonymous,
     field::{Field, quantity},
     project,
     service::{Builder, digest, is_dns_label, object_name, push},
@@ -91,13 +91,18 @@ impl<'a> Builder<'a> {
     fn volume(&mut self, entry: &Field<'a>, mount: &mut Value) -> Option<Value> {
         mount["subPath"] = entry.get("volume.subpath").text().into();
         entry.ignore("volume.labels", "Docker's volume labels are not stored");
-        if entry.get("volume.nocopy").flag() == Some(false) {
-            entry.ignore("volume.nocopy", "a new volume is empty");
-        }
+        let no_copy = entry.get("volume.nocopy").flag();
         if !entry.get("source").is_set() {
-            entry.warn("an anonymous volume lasts only as long as its container; name it to keep its data");
-            // A mount would hide the image's files.
+            entry.forbid("volume.subpath", "name the volume");
+            let path = mount["mountPath"].as_str().unwrap_or_default().to_owned();
+            let read_only = mount["readOnly"] == true;
+            self.anonymous_volumes.push(anonymous::Volume { path, read_only, no_copy: no_copy == Some(true) });
+            // The kubelet replaces this mount. It keeps the path writable under a kubelet of 0.3.0, and that release's pods
+            // unchanged.
             return self.service.get("read_only").is_true().then(|| json!({"emptyDir": {}}));
+        }
+        if no_copy == Some(false) {
+            entry.ignore("volume.nocopy", "a new volume is empty");
         }
         let (key, definition) = self.definition(entry, "volumes")?;
         let (given, is_external) = identify(key, &definition);
@@ -117,7 +122,7 @@ impl<'a> Builder<'a> {
         definition.refuse_unread();
         let mut claim = self.object("v1", "PersistentVolumeClaim", &name);
         claim["metadata"]["labels"][SERVICE_LABEL] = Value::Null;
-        claim["spec"] = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+        claim["spec"] = claim_spec();
         let list = if is_external { &mut self.external } else { &mut self.objects };
         list.push(claim);
         self.colocate(key);
@@ -216,6 +221,10 @@ impl<'a> Builder<'a> {
         let variable = definition.get("environment").parse("a variable that is set", |name| self.project.variables.get(name));
         variable.map(String::as_str).or(definition.get("content").text()).map(Vec::from)
     }
+}
+
+pub fn claim_spec() -> Value {
+    json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}})
 }
 
 /// The name of a top-level definition, and whether it is external.

@@ -6,11 +6,12 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
 use crate::{
-    Condition, Dependency, Project, dependencies,
+    Condition, Dependency, Project, anonymous, dependencies,
     field::Field,
     network::Claimed,
     service::{Builder, digest, is_dns_label, object_name, prune},
     unsupported,
+    workload::claim_obstacle,
 };
 
 /// Leaves room for the suffixes of a service's objects and pods.
@@ -36,8 +37,12 @@ pub struct Plan {
 pub struct Service {
     /// As written in the file.
     pub name: String,
-    /// A Deployment, DaemonSet or Job.
+    /// A Deployment, DaemonSet or Job, without its anonymous volumes: see [`Self::workload_with`].
     pub workload: Value,
+    /// Those of the file. The image may declare more.
+    pub anonymous_volumes: Vec<anonymous::Volume>,
+    /// The setting, if any, that rules out one claim for the anonymous volumes of all the service's pods.
+    pub claim_obstacle: Option<&'static str>,
     pub dependencies: Vec<Dependency>,
     /// The state in which the service is up.
     pub goal: Condition,
@@ -72,6 +77,7 @@ impl Project<'_> {
                 pod: Value::Null,
                 objects: Vec::new(),
                 external: Vec::new(),
+                anonymous_volumes: Vec::new(),
             };
             let service = convert(&mut builder, &enabled.dependencies, &plan.services, &mut claimed);
             plan.services.push(service);
@@ -103,7 +109,16 @@ fn convert(builder: &mut Builder<'_>, dependencies: &[Dependency], earlier: &[Se
     let (workload, goal) = builder.workload();
     let needs_loopback = builder.add_services(&workload, claimed);
     unsupported::check_service(builder.service);
-    Service { name: builder.name.to_owned(), workload, dependencies: dependencies.to_vec(), goal, built_image, needs_loopback }
+    Service {
+        name: builder.name.to_owned(),
+        anonymous_volumes: std::mem::take(&mut builder.anonymous_volumes),
+        claim_obstacle: claim_obstacle(&workload),
+        workload,
+        dependencies: dependencies.to_vec(),
+        goal,
+        built_image,
+        needs_loopback,
+    }
 }
 
 fn object_names(services: &Field<'_>) -> Vec<String> {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::{Condition, PROJECT_LABEL, Project, SERVICE_LABEL, dependencies::Enabled, field::Field};
+use crate::{Condition, PROJECT_LABEL, Project, SERVICE_LABEL, anonymous, dependencies::Enabled, field::Field};
 
 /// The Kubernetes name for a project, service or volume.
 #[must_use]
@@ -69,6 +69,7 @@ pub struct Builder<'a> {
     pub objects: Vec<Value>,
     /// Objects that the user has to create.
     pub external: Vec<Value>,
+    pub anonymous_volumes: Vec<anonymous::Volume>,
 }
 
 impl Builder<'_> {

@@ -127,6 +127,22 @@ fn keys_become_fields_of_the_workload() {
 }
 
 #[test]
+fn anonymous_volumes_get_a_claim_unless_the_pods_cannot_share_one() {
+    for (keys, obstacle) in [
+        ("scale: 2", None),
+        ("restart: 'no'", None),
+        ("deploy: {mode: global}", Some("`mode: global`")),
+        ("deploy: {update_config: {order: start-first}}", Some("`order: start-first`")),
+        ("deploy: {placement: {max_replicas_per_node: 1}}", Some("`max_replicas_per_node`")),
+    ] {
+        let plan = service(&format!("volumes: [/cache], {keys}")).unwrap();
+        let web = &plan.services[0];
+        assert_eq!((web.claim_obstacle, web.anonymous_volumes[0].path.as_str()), (obstacle, "/cache"), "{keys}");
+        assert!(plan.warnings.is_empty());
+    }
+}
+
+#[test]
 fn ports_are_published_in_every_syntax() {
     let plan = service("ports: ['81-82:91-92', '[::1]:53:54/udp', 7, {target: 5, published: 6}]").unwrap();
     let [fixed, chosen, name] = [0, 1, 2].map(|index| &plan.objects[index]["spec"]);

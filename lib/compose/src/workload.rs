@@ -130,6 +130,20 @@ impl Builder<'_> {
     }
 }
 
+/// The setting that makes a workload's pods run on several nodes, or beside the pods that they replace.
+pub fn claim_obstacle(workload: &Value) -> Option<&'static str> {
+    let spec = &workload["spec"];
+    if workload["kind"] == "DaemonSet" {
+        Some("`mode: global`")
+    } else if spec["template"]["spec"]["affinity"]["podAntiAffinity"].is_object() {
+        Some("`max_replicas_per_node`")
+    } else if spec["strategy"]["rollingUpdate"]["maxUnavailable"] == 0 {
+        Some("`order: start-first`")
+    } else {
+        None
+    }
+}
+
 /// `deploy.restart_policy` takes precedence over `restart`.
 fn restart(service: &Field<'_>) -> Option<Restart> {
     let short = service.get("restart").parse("no, always, unless-stopped or on-failure[:N]", |text| match text {

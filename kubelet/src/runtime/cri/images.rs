@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    path::Path,
+    path::{Path, PathBuf},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -64,7 +64,7 @@ impl PrivatePulls {
 }
 
 /// Fully qualifies a name as Kubernetes does. CRI-O would otherwise resolve a short name through its own search registries.
-fn spec(image: &str) -> Option<api::ImageSpec> {
+pub(super) fn spec(image: &str) -> Option<api::ImageSpec> {
     let is_id = image.starts_with("sha256:") || (image.len() == 64 && image.bytes().all(|byte| byte.is_ascii_hexdigit()));
     let completed = name::parse(image).ok().filter(|_| !is_id).map(|reference| match reference.digest() {
         Some(digest) => format!("{}@{digest}", name::repository(&reference)),
@@ -114,7 +114,7 @@ impl Cri {
     }
 
     async fn find_image(&self, image: &str) -> Result<Option<Image>, RuntimeError> {
-        let request = api::ImageStatusRequest { image: spec(image) };
+        let request = api::ImageStatusRequest { image: spec(image), verbose: false };
         let response = self.call("inspect image", self.image_client().image_status(request)).await?;
         Ok(response.image.map(|image| self.image_of(image)))
     }
@@ -180,6 +180,14 @@ impl ImageService for Cri {
 
     async fn mount_image(&self, _image: &str, _at: &Path) -> Result<ImageVolume, RuntimeError> {
         Ok(ImageVolume::MountedByRuntime)
+    }
+
+    async fn declared_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
+        self.volumes_of(image).await
+    }
+
+    async fn layers(&self, image: &str) -> Result<Option<Vec<PathBuf>>, RuntimeError> {
+        Box::pin(self.layers_of(image)).await
     }
 }
 

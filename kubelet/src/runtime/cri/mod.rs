@@ -8,6 +8,7 @@ mod cgroups;
 mod config;
 mod endpoint;
 mod features;
+mod image_contents;
 mod images;
 mod monitor;
 mod oom;

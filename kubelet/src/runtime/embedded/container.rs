@@ -148,7 +148,7 @@ impl Embedded {
             restrict(&group, table::devices(&rules)).context("restrict the container's device access")?;
         }
         let layers: Vec<PathBuf> = image.layers.iter().map(|digest| options.images.layer(digest)).collect();
-        let writable = options.writable(&record.id);
+        let writable = self.prepare_writable(record, &sandbox.pod_uid)?;
         match &users {
             _ if sandbox.runs_processes => process::mount_root(options, sandbox, &config, &writable, &root)?,
             Some(users) => users.mount_overlay(&layers, &writable, &root)?,

@@ -17,6 +17,7 @@ mod network;
 mod pod_routes;
 mod process;
 mod records;
+mod retained;
 mod rootfs;
 mod sandbox;
 mod seccomp;
@@ -45,11 +46,12 @@ use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 
 pub use self::detached::Detached;
+pub(crate) use self::rootfs::mount_read_only;
 use self::state::State;
 use super::{
     CgroupDetails, CgroupManager, Container, ContainerConfig, ContainerState, ContainerStats, ExecRequest, ExecResult,
-    ExecSession, Image, ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RuntimeError, RuntimeService,
-    RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
+    ExecSession, Image, ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RetainedLayer, RuntimeError,
+    RuntimeService, RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
 };
 use crate::{
     cgroups::{CgroupDriver, Hierarchies},
@@ -119,6 +121,8 @@ struct Shared {
     users: Mutex<BTreeSet<u32>>,
     /// Held while the hostPort nftables table is replaced.
     host_ports: Mutex<()>,
+    /// Writable layers that had no container at startup, as after a reboot. They stay until the kubelet knows its pods.
+    orphaned_layers: Mutex<Vec<PathBuf>>,
 }
 
 fn failed(operation: &'static str, error: impl std::fmt::Display) -> RuntimeError {
@@ -135,7 +139,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl Embedded {
-    /// Starts the runtime, restores the sandboxes of the previous kubelet process, and removes orphaned files.
+    /// Starts the runtime, and restores the sandboxes of the previous kubelet process.
     pub async fn start(mut options: Options) -> Result<Self, RuntimeError> {
         let directories = [options.run.join("sandboxes"), options.data.join("containers")];
         let made = directories.iter().try_for_each(fs::create_dir_all);
@@ -155,6 +159,7 @@ impl Embedded {
             addresses: Mutex::default(),
             users: Mutex::default(),
             host_ports: Mutex::default(),
+            orphaned_layers: Mutex::default(),
         };
         let runtime = Self { shared: Arc::new(shared) };
         runtime.restore().await?;
@@ -162,6 +167,10 @@ impl Embedded {
         tokio::spawn(runtime.clone().maintain_host_ports());
         tokio::spawn(runtime.clone().maintain_routes());
         Ok(runtime)
+    }
+
+    fn find_image(&self, image: &str) -> Result<Arc<ImageRecord>, RuntimeError> {
+        self.shared.options.images.find(image).ok_or_else(|| RuntimeError::NotFound(format!("image {image}")))
     }
 }
 
@@ -271,6 +280,17 @@ impl RuntimeService for Embedded {
         self.set_cpuset(id, cpus.to_owned()).await
     }
 
+    async fn retain_layers(&self, layers: Vec<RetainedLayer>) {
+        let runtime = self.clone();
+        if let Ok(unused) = tokio::task::spawn_blocking(move || runtime.retain(&layers)).await {
+            retained::remove_in_background(unused);
+        }
+    }
+
+    fn retained_layer(&self, key: &str) -> Option<PathBuf> {
+        Some(self.shared.options.retained_layers().join(key)).filter(|directory| directory.is_dir())
+    }
+
     fn events(&self) -> broadcast::Receiver<String> {
         self.shared.state.events()
     }
@@ -302,11 +322,17 @@ impl ImageService for Embedded {
     }
 
     async fn mount_image(&self, image: &str, at: &std::path::Path) -> Result<ImageVolume, RuntimeError> {
-        let record = self.shared.options.images.find(image);
-        let record = record.ok_or_else(|| RuntimeError::NotFound(format!("image {image}")))?;
-        let layers: Vec<PathBuf> = record.layers.iter().map(|digest| self.shared.options.images.layer(digest)).collect();
+        let layers = self.layers(image).await?.unwrap_or_default();
         let at = at.to_owned();
         blocking("mount image", move || rootfs::mount_read_only(&layers, &at)).await.map(|()| ImageVolume::MountedOnNode)
+    }
+
+    async fn declared_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
+        Ok(self.find_image(image)?.config.volumes.clone())
+    }
+
+    async fn layers(&self, image: &str) -> Result<Option<Vec<PathBuf>>, RuntimeError> {
+        Ok(Some(self.find_image(image)?.layers.iter().map(|digest| self.shared.options.images.layer(digest)).collect()))
     }
 }
 

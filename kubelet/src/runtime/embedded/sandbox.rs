@@ -346,7 +346,7 @@ impl Embedded {
                 self.shared.state.shim_ended(&id);
             }
         }
-        self.remove_unknown_writable()
+        self.find_orphaned_layers()
     }
 
     fn restore_containers(&self, directory: &Path) {
@@ -359,20 +359,12 @@ impl Embedded {
         }
     }
 
-    /// Removes writable layers that have no container record, as after a reboot.
-    fn remove_unknown_writable(&self) -> Result<(), RuntimeError> {
+    /// Lists the writable layers that have no container record. Removing them later is safe, because IDs are never reused.
+    fn find_orphaned_layers(&self) -> Result<(), RuntimeError> {
         let directories = fs::read_dir(self.shared.options.data.join("containers"));
         let directories = directories.map_err(|error| failed("remove old containers", error))?.flatten();
         let is_left = |dir: &fs::DirEntry| self.shared.state.container(&dir.file_name().to_string_lossy()).is_none();
-        let left: Vec<_> = directories.filter(is_left).map(|dir| dir.path()).collect();
-        // Delete in the background, because it may be slow. This is safe because container IDs are never reused.
-        tokio::task::spawn_blocking(move || {
-            for dir in left {
-                if let Err(error) = rootfs::remove_directory(&dir) {
-                    tracing::warn!(directory = %dir.display(), %error, "cannot remove an orphaned writable layer");
-                }
-            }
-        });
+        *self.shared.orphaned_layers.lock() = directories.filter(is_left).map(|dir| dir.path()).collect();
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Anonymous volumes for the paths that an image declares with `VOLUME`.
 //!
-//! As under containerd, each is a directory of one container, initialised from the image and deleted with the container.
+//! As under containerd, each is a directory of one container, initialised from the image and deleted with its writable layer.
 
 use std::{
     collections::BTreeSet,
@@ -13,6 +13,7 @@ use anyhow::{Context, Result, bail};
 use nix::mount::{MsFlags, mount};
 
 use crate::{
+    anonymous_volumes::directory_name,
     images::tree::{self, Files},
     runtime::Mount,
 };
@@ -28,12 +29,14 @@ pub fn needed(declared: &[String], mounts: &[Mount]) -> BTreeSet<PathBuf> {
 }
 
 /// Creates volumes in `directory` by copying from the image mounted at `root`. A path that is missing from the image becomes an
-/// empty directory owned by `owner`.
+/// empty directory owned by `owner`. A volume that exists, in a retained layer, is left as it is.
 pub fn create(paths: &BTreeSet<PathBuf>, root: &Path, directory: &Path, owner: u32) -> Result<Vec<Mount>> {
-    let create = |number: usize, path: &Path| -> Result<Mount> {
+    let create = |path: &Path| -> Result<Mount> {
         fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
-        let (source, volume) = (root.join(tree::resolve(root, path)?), directory.join(number.to_string()));
+        let source = root.join(tree::resolve(root, path)?);
+        let volume = directory.join(directory_name(path));
         match source.symlink_metadata() {
+            _ if volume.exists() => {}
             Ok(metadata) if metadata.is_dir() => tree::duplicate(&source, &volume, Files::Copy)?,
             Ok(_) => bail!("it is not a directory in the image"),
             Err(_) => {
@@ -43,10 +46,7 @@ pub fn create(paths: &BTreeSet<PathBuf>, root: &Path, directory: &Path, owner: u
         }
         Ok(Mount { host_path: volume, container_path: Path::new("/").join(path), ..Mount::default() })
     };
-    let volumes = paths.iter().enumerate();
-    volumes
-        .map(|(number, path)| create(number, path).with_context(|| format!("create the image's volume /{}", path.display())))
-        .collect()
+    paths.iter().map(|path| create(path).with_context(|| format!("create the image's volume /{}", path.display()))).collect()
 }
 
 /// Bind-mounts volumes below `directory`, because the root user of a user namespace may be unable to traverse the node's data

@@ -2,6 +2,7 @@
 //!
 //! Invariant: only objects with the project's label are changed or deleted. The Namespace is never deleted.
 
+mod anonymous;
 mod files;
 mod ports;
 mod preflight;
@@ -64,7 +65,7 @@ enum Command {
     Down {
         #[command(flatten)]
         project: ProjectFlags,
-        /// Also delete the volumes that the files define, with their data
+        /// Also delete the volumes that the files define, and their services' anonymous ones, with their data
         #[arg(short, long)]
         volumes: bool,
     },
@@ -112,7 +113,7 @@ impl Arguments {
             Command::Down { volumes, .. } => {
                 let plan = volumes.then(|| plan(&options, connection)).transpose();
                 let plan = plan.context("--volumes deletes only the volumes that the project's files define")?;
-                Box::pin(existing()?.down(plan.as_ref().map(|(_, plan)| plan.objects.as_slice()))).await?;
+                Box::pin(existing()?.down(plan.as_ref().map(|(_, plan)| plan))).await?;
             }
             Command::Ps(_) => {
                 let stack = existing()?;
@@ -180,7 +181,8 @@ fn convert(plan: &Plan) -> Result<()> {
     for service in plan.services.iter().filter(|service| service.needs_loopback) {
         stack::warn(format!("services.{}.ports: only a local cluster keeps a port on loopback", service.name));
     }
-    let objects = [&plan.namespace].into_iter().chain(&plan.objects).chain(plan.services.iter().map(|service| &service.workload));
+    let workloads: Vec<_> = plan.services.iter().flat_map(anonymous::convert).collect();
+    let objects = [&plan.namespace].into_iter().chain(&plan.objects).chain(&workloads);
     output::write(&objects.map(yaml::to_string).collect::<Vec<_>>().join("---\n"))
 }
 

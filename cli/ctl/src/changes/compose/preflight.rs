@@ -78,7 +78,7 @@ pub fn has_code(error: &Error, code: u16) -> bool {
 }
 
 /// As with Compose, a service that has exited runs again.
-fn is_outdated(live: &Object, desired: &Object) -> bool {
+pub fn is_outdated(live: &Object, desired: &Object) -> bool {
     meta::annotation(&live.value, IMMUTABLE_ANNOTATION) != meta::annotation(&desired.value, IMMUTABLE_ANNOTATION)
         || (live.resource.kind == "Job" && ["Complete", "Failed"].iter().any(|end| true_condition(&live.value, end).is_some()))
 }

@@ -6,10 +6,11 @@ use anyhow::{Context, Result};
 use kontiki_api::resources::{
     self, CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, ResourceKey, SECRETS, SERVICES,
 };
-use kontiki_compose::{PROJECT_LABEL, SERVICE_LABEL, object_name};
+use kontiki_compose::{PROJECT_LABEL, Plan, SERVICE_LABEL, object_name};
 use kontiki_proto::api::{self, Outcome};
 use serde_json::Value;
 
+use super::anonymous;
 use crate::{
     Connection,
     changes::requests,
@@ -114,8 +115,8 @@ impl Stack {
         Ok(())
     }
 
-    /// With `defined`, the objects of the project's files, it also deletes their claims.
-    pub async fn down(&self, defined: Option<&[Value]>) -> Result<()> {
+    /// With the plan of the project's files, it also deletes their claims.
+    pub async fn down(&self, defined: Option<&Plan>) -> Result<()> {
         let (workloads, parts) = (self.list(WORKLOADS).await?, self.list(PARTS).await?);
         let claims = self.list(&[PERSISTENT_VOLUME_CLAIMS]).await?;
         if workloads.is_empty() && parts.is_empty() && claims.is_empty() {
@@ -124,9 +125,10 @@ impl Stack {
         self.delete(&workloads).await?;
         self.delete(&parts).await?;
         for claim in claims {
+            anonymous::detach(self, &claim).await?;
             let is_claim =
                 |object: &Value| object["kind"] == "PersistentVolumeClaim" && object["metadata"]["name"] == claim.name();
-            match defined.map(|objects| objects.iter().any(is_claim)) {
+            match defined.map(|plan| plan.objects.iter().any(is_claim) || anonymous::is_defined(&claim, plan)) {
                 None => report(&claim, "kept; --volumes deletes it"),
                 Some(false) => report(&claim, "kept: it is external, or no enabled service of the files mounts it"),
                 Some(true) => match self.user_of(&claim).await? {

@@ -11,10 +11,11 @@ use kontiki_api::{
     object::meta,
     resources::{PODS, REPLICA_SETS},
 };
-use kontiki_compose::{Condition, Plan, SERVICE_LABEL};
+use kontiki_compose::{Condition, Plan, SERVICE_LABEL, Service};
 use serde_json::Value;
 
 use super::{
+    anonymous::AnonymousVolumes,
     ports, preflight,
     stack::{self, PARTS, Stack, WORKLOADS},
 };
@@ -31,11 +32,12 @@ use crate::{
 };
 
 pub async fn run(stack: &Stack, plan: &Plan, removes_orphans: bool, timeout: Duration) -> Result<()> {
-    let values = plan.objects.iter().chain(plan.services.iter().map(|service| &service.workload));
-    let mut desired = values.map(stack::object).collect::<Result<Vec<_>>>()?;
     let mut stale = stack.list(WORKLOADS).await.map_err(|error| {
         if preflight::has_code(&error, 403) { error.context("select a namespace that you may edit with -n") } else { error }
     })?;
+    let anonymous = Box::pin(AnonymousVolumes::load(stack, plan, &stale)).await?;
+    let workloads = plan.services.iter().map(|service| anonymous.workload(service));
+    let mut desired = plan.objects.iter().map(stack::object).chain(workloads).collect::<Result<Vec<_>>>()?;
     stale.extend(stack.list(PARTS).await?);
     let mut outdated = Box::pin(preflight::check(stack, plan, &mut desired)).await?;
     let (parts, workloads) = desired.split_at(plan.objects.len());
@@ -56,7 +58,7 @@ pub async fn run(stack: &Stack, plan: &Plan, removes_orphans: bool, timeout: Dur
     }
     Box::pin(stack.delete(&outdated)).await?;
     stack.apply(parts, DryRun::None).await?;
-    Box::pin(start(stack, plan, workloads, timeout)).await?;
+    Box::pin(Rollout { stack, anonymous, applied: HashMap::new(), timeout }.start(plan)).await?;
     Box::pin(delete_unused(stack, old_files)).await?;
     ports::wait(stack, parts, timeout).await?;
     ports::print(stack).await
@@ -73,31 +75,67 @@ fn competes(orphan: &Object, parts: &[Object], workloads: &[Object]) -> bool {
         || ports::published(slice::from_ref(orphan)).iter().any(|port| ports::published(parts).contains(port))
 }
 
-async fn start(stack: &Stack, plan: &Plan, workloads: &[Object], timeout: Duration) -> Result<()> {
-    let (mut applied, mut met, mut excused) = (HashMap::<&str, Object>::new(), HashSet::new(), HashSet::new());
-    for (service, workload) in plan.services.iter().zip(workloads) {
-        for dependency in &service.dependencies {
-            let (name, condition) = (dependency.service.as_str(), dependency.condition);
-            if met.contains(&(name, condition)) {
-                continue;
-            }
-            match Box::pin(wait(stack, &[(&applied[name], condition)], timeout)).await {
-                Ok(()) => met.insert((name, condition)),
-                Err(error) if dependency.is_required => return Err(error.context(format!("{} depends on {name}", service.name))),
-                Err(error) => {
-                    stack::warn(format!("{} starts without {name}: {error:#}", service.name));
-                    excused.insert(name)
+/// The services that `up` has applied so far.
+struct Rollout<'a> {
+    stack: &'a Stack,
+    anonymous: AnonymousVolumes<'a>,
+    /// The stored workloads, by service name.
+    applied: HashMap<&'a str, Object>,
+    timeout: Duration,
+}
+
+impl<'a> Rollout<'a> {
+    async fn start(&mut self, plan: &'a Plan) -> Result<()> {
+        let mut met = HashSet::new();
+        let mut excused = HashSet::new();
+        for service in &plan.services {
+            for dependency in &service.dependencies {
+                let name = dependency.service.as_str();
+                let goal = (name, dependency.condition);
+                if met.contains(&goal) {
+                    continue;
                 }
-            };
+                match Box::pin(self.wait(&[goal])).await {
+                    Ok(()) => met.insert(goal),
+                    Err(error) if dependency.is_required => {
+                        return Err(error.context(format!("{} depends on {name}", service.name)));
+                    }
+                    Err(error) => {
+                        stack::warn(format!("{} starts without {name}: {error:#}", service.name));
+                        excused.insert(name)
+                    }
+                };
+            }
+            self.apply(service).await?;
         }
-        applied.insert(&service.name, stack.apply(slice::from_ref(workload), DryRun::None).await?.remove(0));
+        let goals = plan.services.iter().map(|service| (service.name.as_str(), service.goal));
+        let open: Vec<_> = goals.filter(|goal| !met.contains(goal) && !excused.contains(goal.0)).collect();
+        Box::pin(self.wait(&open)).await
     }
-    let goals = plan.services.iter().map(|service| (service.name.as_str(), service.goal));
-    let open: Vec<_> = goals
-        .filter(|goal| !met.contains(goal) && !excused.contains(goal.0))
-        .map(|(name, goal)| (&applied[name], goal))
-        .collect();
-    Box::pin(wait(stack, &open, timeout)).await
+
+    async fn apply(&mut self, service: &'a Service) -> Result<()> {
+        let stored = self.stack.apply(&[self.anonymous.workload(service)?], DryRun::None).await?.remove(0);
+        self.applied.insert(&service.name, stored);
+        Ok(())
+    }
+
+    /// Waits for services to meet their conditions, and adds storage for anonymous volumes to those that turn out to need it.
+    async fn wait(&mut self, goals: &[(&str, Condition)]) -> Result<()> {
+        loop {
+            let workloads: Vec<_> = goals.iter().map(|(name, condition)| (&self.applied[*name], *condition)).collect();
+            let service = tokio::select! {
+                result = Box::pin(wait(self.stack, &workloads, self.timeout)) => return result,
+                service = Box::pin(self.anonymous.next_blocked(&self.applied)) => service?,
+            };
+            self.anonymous.add_storage(service).await?;
+            let workload = &self.applied[service.name.as_str()];
+            if workload.resource.kind == "Job" {
+                // Its pods are immutable, and none has run.
+                Box::pin(self.stack.delete(slice::from_ref(workload))).await?;
+            }
+            self.apply(service).await?;
+        }
+    }
 }
 
 async fn wait(stack: &Stack, goals: &[(&Object, Condition)], timeout: Duration) -> Result<()> {

@@ -1,0 +1,229 @@
+//! Decides where each service's anonymous volumes are stored, and adds that storage once a node reports that it is needed.
+//!
+//! Invariant: a service of 0.3.0 that has not changed is not restarted, because its data is in its container.
+
+use std::{collections::HashMap, slice};
+
+use anyhow::{Result, bail, ensure};
+use kontiki_api::{
+    object::meta,
+    resources::{PERSISTENT_VOLUME_CLAIMS, PODS},
+};
+use kontiki_compose::{
+    Plan, SERVICE_LABEL, Service,
+    anonymous::{self, ATTACHED, CLAIM_LABEL, DETACHED, Handover, STORAGE_REQUIRED, Storage},
+    object_name,
+};
+use kontiki_proto::api::PatchType;
+use serde_json::{Value, json};
+
+use super::{
+    preflight,
+    stack::{self, MANAGER, Stack},
+};
+use crate::{
+    changes::{requests, three_way::Patch},
+    discovery::ResourceType,
+    dry_run::DryRun,
+    object::{Object, items, text},
+    targets::Target,
+};
+
+/// The scheme of the embedded runtime's container IDs. Only that runtime can hand over a container's files.
+const EMBEDDED_RUNTIME: &str = "kontiki://";
+
+struct State {
+    storage: Storage,
+    handover: Handover,
+}
+
+/// The anonymous volumes of a project's services.
+pub struct AnonymousVolumes<'a> {
+    stack: &'a Stack,
+    plan: &'a Plan,
+    /// By service name. An unchanged service of 0.3.0 has no entry.
+    states: HashMap<&'a str, State>,
+}
+
+fn belongs_to(object: &Object, service: &Service) -> bool {
+    meta::label(&object.value, SERVICE_LABEL) == Some(object_name(&service.name).as_str())
+}
+
+/// Whether a claim holds anonymous volumes of one of the plan's services.
+pub fn is_defined(claim: &Object, plan: &Plan) -> bool {
+    meta::label(&claim.value, CLAIM_LABEL).is_some() && plan.services.iter().any(|service| belongs_to(claim, service))
+}
+
+fn is_attached(claim: &Object) -> bool {
+    meta::label(&claim.value, CLAIM_LABEL) == Some(ATTACHED) && !meta::is_deleting(&claim.value)
+}
+
+/// Keeps later `up`s from using a claim, if it holds anonymous volumes.
+pub async fn detach(stack: &Stack, claim: &Object) -> Result<()> {
+    if is_attached(claim) {
+        let patch = Patch { type_: PatchType::MergePatch, body: json!({"metadata": {"labels": {CLAIM_LABEL: DETACHED}}}) };
+        requests::patch(&stack.session, claim, "", &patch, DryRun::None.options(MANAGER)).await?;
+    }
+    Ok(())
+}
+
+/// The objects of `convert` for a service. Without a node, only the anonymous volumes of the file are known.
+pub fn convert(service: &Service) -> Vec<Value> {
+    let handover = Handover::default();
+    if service.anonymous_volumes.is_empty() {
+        return vec![service.workload.clone()];
+    }
+    if service.claim_obstacle.is_some() {
+        warn_of_pod_storage(service);
+        return vec![service.workload_with(&Storage::Pod, &handover)];
+    }
+    let name = service.claim_name(1);
+    vec![service.claim(&name, &handover), service.workload_with(&Storage::Claim(name), &handover)]
+}
+
+fn warn_of_pod_storage(service: &Service) {
+    let obstacle = service.claim_obstacle.unwrap_or_default();
+    stack::warn(format!("services.{}: with {obstacle}, an update discards the anonymous volumes, as in Swarm", service.name));
+}
+
+async fn pods(stack: &Stack) -> Result<Vec<Object>> {
+    let all = Target::all(&ResourceType::builtin(&PODS), &stack.session.namespace);
+    let mut pods = stack.session.list(&Target { label_selector: stack.selector(&[]), ..all }).await?.items;
+    pods.retain(|pod| !meta::is_deleting(&pod.value));
+    Ok(pods)
+}
+
+fn container_status(pod: &Object) -> &Value {
+    &pod.value["status"]["containerStatuses"][0]
+}
+
+impl<'a> AnonymousVolumes<'a> {
+    /// Derives the state from the project's claims and its live `workloads`. Changes nothing.
+    pub async fn load(stack: &'a Stack, plan: &'a Plan, workloads: &[Object]) -> Result<Self> {
+        let claims = stack.list(&[PERSISTENT_VOLUME_CLAIMS]).await?;
+        let mut states = HashMap::new();
+        for service in &plan.services {
+            let live = workloads.iter().find(|workload| belongs_to(workload, service));
+            let handover = match live.map(|live| (live, Handover::of(&live.value))) {
+                None => Handover::default(),
+                Some((_, Some(handover))) => handover,
+                Some((live, None)) if keeps_its_pods(stack, service, live).await? => continue,
+                Some((live, None)) => plan_handover(service, live, &pods(stack).await?)?,
+            };
+            let claim = claims.iter().find(|claim| is_attached(claim) && belongs_to(claim, service));
+            let storage = match (claim, service.claim_obstacle) {
+                (Some(claim), None) => Storage::Claim(claim.name().to_owned()),
+                (Some(claim), Some(obstacle)) => bail!(
+                    "services.{}: with {obstacle}, it cannot keep the anonymous volumes in {}; to start without them, run \
+                     `kontiki compose down` first",
+                    service.name,
+                    claim.reference()
+                ),
+                (None, Some(_)) if live.is_some_and(|live| anonymous::has_storage(&live.value)) => {
+                    warn_of_pod_storage(service);
+                    Storage::Pod
+                }
+                (None, _) => Storage::None,
+            };
+            states.insert(service.name.as_str(), State { storage, handover });
+        }
+        Ok(Self { stack, plan, states })
+    }
+
+    /// The workload to apply for a service.
+    pub fn workload(&self, service: &Service) -> Result<Object> {
+        match self.states.get(service.name.as_str()) {
+            Some(State { storage, handover }) => stack::object(&service.workload_with(storage, handover)),
+            None => stack::object(&service.workload),
+        }
+    }
+
+    /// Waits until a node holds back one of the `applied` services for lack of storage. That may never happen.
+    pub async fn next_blocked(&self, applied: &HashMap<&str, Object>) -> Result<&'a Service> {
+        let lacks_storage = |name: &str| self.states.get(name).is_some_and(|state| state.storage == Storage::None);
+        let mut candidates: Vec<&'a Service> = self.plan.services.iter().collect();
+        candidates.retain(|service| applied.contains_key(service.name.as_str()) && lacks_storage(&service.name));
+        if candidates.is_empty() {
+            return std::future::pending().await;
+        }
+        let mut attempts = 0;
+        loop {
+            requests::back_off(&mut attempts).await;
+            for pod in pods(self.stack).await? {
+                let has_image = |service: &Service| {
+                    pod.value["spec"]["containers"][0]["image"]
+                        == service.workload["spec"]["template"]["spec"]["containers"][0]["image"]
+                };
+                if container_status(&pod)["state"]["waiting"]["reason"] == STORAGE_REQUIRED
+                    && let Some(service) = candidates.iter().find(|service| belongs_to(&pod, service) && has_image(service))
+                {
+                    return Ok(*service);
+                }
+            }
+        }
+    }
+
+    /// Gives a service storage, which its next [`Self::workload`] uses.
+    pub async fn add_storage(&mut self, service: &Service) -> Result<()> {
+        let Some(state) = self.states.get_mut(service.name.as_str()) else { return Ok(()) };
+        if service.claim_obstacle.is_some() {
+            warn_of_pod_storage(service);
+            state.storage = Storage::Pod;
+            return Ok(());
+        }
+        let all = Target::all(&ResourceType::builtin(&PERSISTENT_VOLUME_CLAIMS), &self.stack.session.namespace);
+        let claims = self.stack.session.list(&all).await?.items;
+        let mut names = (1..u32::MAX).map(|number| service.claim_name(number));
+        let name = names.find(|name| claims.iter().all(|claim| claim.name() != name)).unwrap_or_default();
+        self.stack.apply(&[stack::object(&service.claim(&name, &state.handover))?], DryRun::None).await?;
+        state.storage = Storage::Claim(name);
+        Ok(())
+    }
+}
+
+/// Whether applying the service as 0.3.0 did would leave the pods of `live` alone.
+async fn keeps_its_pods(stack: &Stack, service: &Service, live: &Object) -> Result<bool> {
+    let desired = stack::object(&service.workload)?;
+    if live.resource.kind != desired.resource.kind || preflight::is_outdated(live, &desired) {
+        return Ok(false);
+    }
+    let stored = stack.apply(slice::from_ref(&desired), DryRun::Server).await?;
+    Ok(stored.iter().all(|stored| stored.value["spec"]["template"] == live.value["spec"]["template"]))
+}
+
+/// Selects the pods of a workload of 0.3.0 whose data the service takes over. Fails if a running one's would be lost.
+fn plan_handover(service: &Service, live: &Object, pods: &[Object]) -> Result<Handover> {
+    let is_running = |pod: &Object| pod.value["status"]["phase"] == "Running";
+    let has_data = |pod: &&Object| {
+        belongs_to(pod, service)
+            && container_status(pod)["containerID"].is_string()
+            && (is_running(pod) || live.resource.kind == "Job")
+    };
+    let mut pods: Vec<&Object> = pods.iter().filter(has_data).collect();
+    // Under a read-only root file system, 0.3.0 made an `emptyDir` of an anonymous volume.
+    let is_on_disk = |volume: &Value| volume["emptyDir"].is_object() && volume["emptyDir"]["medium"] != "Memory";
+    let is_stranded = |pod: &&Object| {
+        !text(&container_status(pod)["containerID"]).starts_with(EMBEDDED_RUNTIME)
+            || items(&pod.value["spec"]["volumes"]).iter().any(is_on_disk)
+    };
+    ensure!(
+        !pods.iter().filter(|pod| is_running(pod)).any(is_stranded),
+        "services.{}: its container dates from Kontiki 0.3.0 and cannot hand over its anonymous volumes, if it has any; save what \
+         you need with `kontiki cp`, run `kontiki delete {} -n {}`, and try again",
+        service.name,
+        live.reference(),
+        live.namespace()
+    );
+    let node_of = |pod: &Object| text(&pod.value["spec"]["nodeName"]).to_owned();
+    let node = pods.first().map(|pod| node_of(pod)).filter(|_| service.claim_obstacle.is_none());
+    if let Some(node) = &node
+        && pods.iter().any(|pod| node_of(pod) != *node)
+    {
+        stack::warn(format!(
+            "services.{}: only the replicas on {node} keep their anonymous volumes, if they have any",
+            service.name
+        ));
+        pods.retain(|pod| node_of(pod) == *node);
+    }
+    Ok(Handover { predecessors: pods.iter().map(|pod| pod.uid().to_owned()).collect(), node })
+}
