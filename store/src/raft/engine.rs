@@ -60,6 +60,11 @@ impl Engine {
         self.raft.trigger().elect(true).await.map_err(failed)
     }
 
+    /// Sets whether this member starts elections.
+    pub(crate) fn allow_elections(&self, is_allowed: bool) {
+        self.raft.runtime_config().elect(is_allowed);
+    }
+
     /// Sends a heartbeat if this member is the leader.
     pub async fn heartbeat(&self) -> Result<(), Error> {
         self.raft.trigger().heartbeat().await.map_err(|_| Error::Stopped)

@@ -213,9 +213,14 @@ impl Network {
     /// A gRPC client with a dedicated connection to a peer.
     #[must_use]
     pub fn client(&self, member: u64, url: &str) -> PeerClient<Line> {
-        PeerClient::new(Line::new(self.connector.channel(url), self, self.metrics.peers.of(member)))
+        PeerClient::new(self.line(member, url))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
+    }
+
+    /// A dedicated gRPC channel to a peer.
+    pub(crate) fn line(&self, member: u64, url: &str) -> Line {
+        Line::new(self.connector.channel(url), self, self.metrics.peers.of(member))
     }
 }
 

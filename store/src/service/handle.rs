@@ -91,7 +91,7 @@ impl Handle {
     }
 
     /// Waits for a fatal error, whose cause is logged: a failed disk write (a restart resumes from the data on disk), corrupt
-    /// data, or a build that is too old for the cluster.
+    /// data, a state that differs from the majority's, or a build that is too old for the cluster.
     pub async fn failed(&self) {
         self.core.state.failed().cancelled().await;
     }
@@ -260,6 +260,7 @@ impl Handle {
     pub(crate) fn position(&self, request: pb::WatchCreateRequest) -> Result<Watch, Error> {
         let (key, range_end) = crate::watch::watched(&request);
         self.may_read(&key, &range_end)?;
+        self.not_diverged()?;
         Ok(Watch::new(self.core.state.clone(), &request))
     }
 
@@ -295,7 +296,12 @@ impl Handle {
     }
 
     pub(super) fn not_corrupt(&self) -> Result<(), Error> {
+        self.not_diverged()?;
         if self.core.state.alarmed(pb::AlarmType::Corrupt) { Err(Error::Corrupt) } else { Ok(()) }
+    }
+
+    fn not_diverged(&self) -> Result<(), Error> {
+        if self.core.state.has_diverged() { Err(Error::Corrupt) } else { Ok(()) }
     }
 
     /// The members according to this member's applied state.

@@ -8,13 +8,14 @@ use kontiki_proto::kontiki::store::v1 as wire_pb;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
+use wire_pb::consistency_server::ConsistencyServer;
 use wire_pb::peer_server::PeerServer;
 
 use super::core::Core;
 use super::start::{Queues, StartError};
 use super::{
-    buffers, compactor, corruption, identity, leader_contact, lessor, membership, propose, quota, reachability, read_index,
-    upgrade,
+    buffers, compactor, corruption, divergence, identity, leader_contact, lessor, membership, propose, quota, reachability,
+    read_index, upgrade,
 };
 use crate::auth::Caller;
 use crate::kv::Leadership;
@@ -55,6 +56,7 @@ pub(super) async fn consensus(
     tokio::spawn(machine.clone().keep_transcript(core.stop.clone()));
     let raft = Engine::start(core.member_id, &core.options, core.network.clone(), core.log.clone(), machine).await?;
     core.raft.get_or_init(|| raft.clone());
+    divergence::check_before_joining(&core, &raft).await?;
     serve_peers(&core, &raft, peers, &budget)?;
     tokio::spawn(follow_leader(core.clone(), raft.clone()));
     tokio::spawn(beat(core.clone(), raft.clone()));
@@ -65,6 +67,7 @@ pub(super) async fn consensus(
     tokio::spawn(reachability::run(core.clone()));
     tokio::spawn(quota::run(core.clone()));
     tokio::spawn(buffers::run(core.clone()));
+    tokio::spawn(divergence::run(core.clone(), raft.clone()));
     if let Some(mode) = core.options.auto_compaction {
         tokio::spawn(compactor::run(core.clone(), mode));
     }
@@ -105,12 +108,14 @@ fn serve_peers(core: &Arc<Core>, raft: &Engine, peers: Vec<PeerSource>, budget: 
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
         let service = Counting::new(service, core.network.clone());
+        let consistency = Counting::new(ConsistencyServer::new(divergence::Responder(core.clone())), core.network.clone());
         let stop = core.stop.clone();
         tokio::spawn(async move {
             let server = tonic::transport::Server::builder()
                 .initial_stream_window_size(4 << 20)
                 .initial_connection_window_size(8 << 20)
-                .add_service(service);
+                .add_service(service)
+                .add_service(consistency);
             if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await {
                 tracing::error!(%error, "the peer server has stopped");
             }

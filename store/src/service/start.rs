@@ -98,7 +98,7 @@ pub enum StartError {
     /// The member's stored identity is missing or unreadable.
     #[error("this member's identity is missing, damaged or from a newer version; {REPLACE}")]
     Identity,
-    /// The initial corruption check failed.
+    /// The member's state differs from the majority's.
     #[error("found data inconsistency with peers; {REPLACE}")]
     Inconsistent,
     /// Migration of an existing etcd data directory failed.
@@ -210,6 +210,7 @@ struct Dependencies {
 
 async fn member(options: Options, world: Dependencies, runtime: Consensus) -> Result<Handle, StartError> {
     create(&options.data_dir)?;
+    super::quarantine::check(&options)?;
     if identity::read(&options.data_dir)?.is_none() {
         let options = options.clone();
         let taken = crate::blocking::run(move || crate::backup::take_over(&options)).await;

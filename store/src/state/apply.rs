@@ -13,6 +13,7 @@ use rocksdb::WriteBatch;
 use super::database::{
     APPLIED, COMPACTED, Database, KEYS, LEASES, Lease, MEMBERSHIP, META, Memory, RESTORED, REVISION, REVISIONS, Size, StateError,
 };
+use super::fingerprint::{Recorder, Step};
 use super::history::Recent;
 use super::keys;
 use super::view::{self, Found, Newest, Overlay, Pending, Wanted};
@@ -90,13 +91,26 @@ pub struct Applied {
 
 /// Applies entries to a database and its in-memory state. `recent` holds the preceding changes.
 pub fn apply(database: &Database, memory: &mut Memory, recent: &Recent, entries: Vec<Entry>) -> Result<Applied, StateError> {
+    apply_recording(database, memory, recent, entries).map(|(applied, _)| applied)
+}
+
+/// Like [`apply`], but also returns each entry's effect on the state's fingerprint.
+pub(super) fn apply_recording(
+    database: &Database,
+    memory: &mut Memory,
+    recent: &Recent,
+    entries: Vec<Entry>,
+) -> Result<(Applied, Vec<Step>), StateError> {
     // Every key is stored twice; other record overhead is small compared with the value.
     let bytes = entries.iter().map(payload_bytes).sum::<usize>();
     let mut writer = Writer::new(database, memory, recent, WriteBatch::with_capacity_bytes(bytes + bytes / 2))?;
     for entry in entries {
         writer.entry(entry)?;
     }
-    if writer.overlay.len() > IN_PLACE_KEYS_MAX { crate::blocking::here(|| writer.finish()) } else { writer.finish() }
+    let steps = writer.recorder.take();
+    let applied =
+        if writer.overlay.len() > IN_PLACE_KEYS_MAX { crate::blocking::here(|| writer.finish()) } else { writer.finish() };
+    Ok((applied?, steps))
 }
 
 /// Writes a membership directly, without a log entry.
@@ -125,6 +139,7 @@ pub(super) struct Writer<'a> {
     /// Total size of the deleted values in the current proposal's events.
     pub(super) removed_bytes: usize,
     pub(super) applied: Applied,
+    pub(super) recorder: Recorder,
 }
 
 struct Families<'a> {
@@ -156,6 +171,7 @@ impl<'a> Writer<'a> {
             events: Vec::new(),
             removed_bytes: 0,
             applied: Applied::default(),
+            recorder: Recorder::default(),
         })
     }
 
@@ -184,6 +200,7 @@ impl<'a> Writer<'a> {
             }
         }
         self.memory.applied = Some(log_id);
+        self.recorder.end_entry(log_id.index, self.memory.revision);
         Ok(())
     }
 
@@ -207,7 +224,9 @@ impl<'a> Writer<'a> {
             self.memory.revision += 1;
             let events = std::mem::take(&mut self.events);
             let is_whole = std::mem::take(&mut self.removed_bytes) <= RECENT_EVENTS_BYTES_MAX;
-            self.applied.changes.push(Change { revision: self.memory.revision, events, is_whole });
+            let change = Change { revision: self.memory.revision, events, is_whole };
+            self.recorder.change(&change);
+            self.applied.changes.push(change);
         }
         self.applied.decided.push(Decided {
             proposer: proposal.proposer,

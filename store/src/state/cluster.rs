@@ -135,6 +135,7 @@ impl Writer<'_> {
         }
         if next != *self.memory.auth {
             self.put_meta(AUTH, next.encode());
+            self.recorder.replace_auth(&self.memory.auth, &next);
             self.memory.auth = Arc::new(next);
         }
         Ok(())

@@ -12,6 +12,7 @@ mod counting;
 pub mod database;
 pub mod directories;
 pub mod encoded;
+pub(crate) mod fingerprint;
 pub mod history;
 pub mod keys;
 mod log_version;

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::apply::{self, Change, Decided};
 use super::database::{Database, Lease, Memory, StateError};
 use super::directories;
+use super::fingerprint::Window;
 use super::history::{self, Recent};
 use super::rocks::Budget;
 use super::shared::Answers;
@@ -31,6 +32,7 @@ use crate::error::Error;
 use crate::metrics::changes::Changes;
 use crate::mvcc::range::KeyRange;
 use crate::raft::types::{Entry, LogId, StoredMembership};
+use crate::service::Divergence;
 use crate::watch::parking::Parking;
 use crate::watch::resume::{self, ResumeMode};
 use crate::watch::{Batch, History, Lost};
@@ -83,6 +85,12 @@ pub struct State {
     tokens: Arc<Tokens>,
     /// Cached history hashes, including those that cannot be recomputed after a compaction.
     pub(crate) hashes: Hashes,
+    /// Fingerprints after the most recent entries.
+    pub(super) fingerprints: Mutex<Window>,
+    /// Held during a scan for the fingerprints.
+    pub(super) scanning: Mutex<()>,
+    /// The findings of the comparisons with other members.
+    pub(crate) divergence: Mutex<Divergence>,
     /// Serializes physical compactions.
     cleaning: Mutex<()>,
     /// Key change metrics since startup.
@@ -135,6 +143,8 @@ impl State {
         std::fs::File::open(root)?.sync_all()?;
         let memory = database.load()?;
         let applied = memory.applied.map_or(0, |applied| applied.index);
+        let mut fingerprints = Window::default();
+        fingerprints.load(&memory);
         Ok(Self {
             identity,
             root: root.to_owned(),
@@ -151,6 +161,9 @@ impl State {
             recent: RwLock::default(),
             answers: Answers::default(),
             hashes: Hashes::default(),
+            fingerprints: Mutex::new(fingerprints),
+            scanning: Mutex::new(()),
+            divergence: Mutex::default(),
             cleaning: Mutex::new(()),
             changes: Changes::default(),
             failed: CancellationToken::new(),
@@ -161,6 +174,11 @@ impl State {
     #[must_use]
     pub fn failed(&self) -> &CancellationToken {
         &self.failed
+    }
+
+    /// Whether this state is known to differ from the majority's, in which case it must not be served.
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.divergence.lock().diverged.contains(&self.identity.member_id)
     }
 
     /// Converts a read failure to a client error. Corruption also stops this member; the others have intact copies.
@@ -181,7 +199,8 @@ impl State {
         let database = self.database();
         let (applied, revision, index, known) = {
             let mut memory = self.memory.write();
-            let applied = apply::apply(&database, &mut memory, &self.recent.read(), entries)?;
+            let (applied, steps) = apply::apply_recording(&database, &mut memory, &self.recent.read(), entries)?;
+            self.fingerprints.lock().extend(steps);
             // Update before the apply becomes visible. Hold the lock until the revision is updated too, because reads use both.
             let known = applied.described.then(|| {
                 let mut known = self.known.write();

@@ -308,6 +308,7 @@ proptest! {
             let state = real.state.as_ref().unwrap();
             prop_assert_eq!(state.current_revision(), model.revision());
             prop_assert_eq!(state.compacted(), model.compacted());
+            super::fingerprint::tests::verified(state);
             prop_assert_eq!(state.database().keys(), model.range(&everything).unwrap().count);
             let ids: Vec<i64> = state.leases().into_iter().map(|((id, _), ..)| id).collect();
             prop_assert_eq!(&ids, &model.leases());

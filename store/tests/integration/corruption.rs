@@ -48,7 +48,7 @@ fn put(number: usize) -> pb::PutRequest {
 }
 
 /// Waits until no file under a directory is open. A database keeps changing its files until its last reference is dropped.
-async fn closed(directory: &Path) {
+pub async fn closed(directory: &Path) {
     let is_open = || {
         let mut open = fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
         open.any(|file| file.starts_with(directory))
@@ -71,7 +71,7 @@ fn copy_beside(whole: &Path) -> PathBuf {
     to
 }
 
-fn copy(from: &Path, to: &Path) {
+pub fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let (entry, to) = (entry.as_ref().unwrap().path(), to.join(entry.as_ref().unwrap().file_name()));

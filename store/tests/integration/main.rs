@@ -11,6 +11,7 @@ mod single_member;
 mod ca_rotation;
 mod cluster;
 mod corruption;
+mod divergence;
 mod malformed_input;
 mod metrics;
 mod operations;

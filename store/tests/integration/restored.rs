@@ -14,7 +14,7 @@ use crate::common::{Running, own_address};
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Returns options for the members of one cluster, each with its own address.
-fn cluster(directory: &Path, names: &[&str]) -> Vec<Options> {
+pub fn cluster(directory: &Path, names: &[&str]) -> Vec<Options> {
     let places: Vec<_> = names.iter().map(|name| ((*name).to_owned(), own_address())).collect();
     let peer = |ip| SocketAddr::new(ip, 2380);
     let members: Vec<_> = places.iter().map(|(name, ip)| (name.clone(), format!("http://{}", peer(*ip)))).collect();
@@ -26,7 +26,7 @@ fn cluster(directory: &Path, names: &[&str]) -> Vec<Options> {
     places.iter().map(options).collect()
 }
 
-async fn start(members: &[Options]) -> Vec<Running> {
+pub async fn start(members: &[Options]) -> Vec<Running> {
     let starting = members.iter().map(|options| async move { Running(Service::start(options.clone()).await.unwrap()) });
     let running = futures::future::join_all(starting).await;
     for member in &running {
@@ -78,7 +78,7 @@ async fn repeated_restores_never_reuse_a_revision() {
 
 /// How the third member's restored state differs from the state of the other two members.
 #[derive(Clone, Copy, Debug)]
-enum Divergence {
+pub enum Divergence {
     Value,
     FewerRevisions,
     MoreRevisions,
@@ -87,7 +87,7 @@ enum Divergence {
 const ODDITIES: [Divergence; 3] = [Divergence::Value, Divergence::FewerRevisions, Divergence::MoreRevisions];
 
 /// Restores three members with matching logs, of which the third has a different state.
-async fn with_an_odd_one(directory: &Path, oddity: Divergence) -> Vec<Options> {
+pub async fn with_an_odd_one(directory: &Path, oddity: Divergence) -> Vec<Options> {
     const VALUE: &[u8] = b"what all should have";
     let (file, other) = (directory.join("snapshot.db"), directory.join("other.db"));
     let first = start(&cluster(directory, &["first"])).await;

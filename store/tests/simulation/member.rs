@@ -13,6 +13,7 @@ use futures::FutureExt;
 use kontiki_judge::wire::message;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::kv::Kv;
+use kontiki_store::service::{Divergence, quarantine};
 use kontiki_store::tls::Connection;
 use kontiki_store::{Environment, Handle, Options, Service};
 use parking_lot::Mutex;
@@ -102,10 +103,18 @@ impl Member {
         self.running.as_ref()?.refused.lock().clone()
     }
 
-    /// Whether the member failed after a bit flip, which is the only acceptable reason to stop.
+    /// Whether the member failed after a bit flip, which is the only acceptable reason to stop, or is quarantined.
     pub fn gave_up(&self) -> bool {
-        let failed = |handle: Handle| handle.failed().now_or_never().is_some();
-        self.damaged && (self.refused().is_some_and(|why| why.contains("damaged")) || self.handle().is_some_and(failed))
+        let refused = self.refused();
+        let has_failed = self.handle().is_some_and(|handle| handle.failed().now_or_never().is_some());
+        let is_damaged = self.damaged && (refused.as_ref().is_some_and(|why| why.contains("damaged")) || has_failed);
+        is_damaged || (has_failed || refused.is_some()) && quarantine::is_marked(&self.data_dir())
+    }
+
+    /// Whether the member has found a difference between any two members' states.
+    pub fn found_divergence(&self) -> bool {
+        quarantine::is_marked(&self.data_dir())
+            || self.handle().is_some_and(|handle| handle.divergence() != Divergence::default())
     }
 
     /// The data directory of the current run, or of the next run if the member is stopped.

@@ -58,7 +58,12 @@ pub const MUTATIONS: [Mutation; 15] = [
         found_by: &["linearizability"],
         seed: 2,
     },
-    Mutation { name: "altered-entry", made: Injection::Network(Forgery::AlteredEntry), found_by: &["hash_kv"], seed: 1 },
+    Mutation {
+        name: "altered-entry",
+        made: Injection::Network(Forgery::AlteredEntry),
+        found_by: &["hash_kv", "divergence"],
+        seed: 1,
+    },
     Mutation { name: "fast-clocks", made: Injection::FastClocks, found_by: &["lease"], seed: 1 },
 ];
 

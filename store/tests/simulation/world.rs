@@ -331,7 +331,12 @@ impl World {
         let parked: Vec<_> = self.members.iter().map(|member| member.parked.lock().clone()).collect();
         check::check_watches(&watched, &parked, &self.past.lock())?;
         check::leases::check(&self.leases.lock(), &watched)?;
-        self.check_hashes(revision)
+        self.check_hashes(revision)?;
+        // Checked last, so that a quarantine does not hide what the other checks find.
+        match self.members.iter().find(|member| member.found_divergence()) {
+            Some(member) => Err(format!("divergence: member {} has found that the states differ", member.number)),
+            None => Ok(()),
+        }
     }
 
     fn check_hashes(&mut self, revision: i64) -> Result<(), String> {

@@ -136,6 +136,7 @@ impl State {
             }
             *known = RequestMetadata::of(&memory, self.identity.member_id);
             let replaced = std::mem::replace(&mut *self.database.write(), Arc::new(database));
+            self.fingerprints.lock().load(&memory);
             *current = memory;
             self.recent.write().clear();
             self.parking.skip_to(revision);
