@@ -1,4 +1,4 @@
-//! `kontiki node add|remove`, and clusters with fixed membership.
+//! `kontiki node add|remove|resync`, and clusters with fixed membership.
 
 use std::{process::Command, time::Duration};
 
@@ -14,6 +14,7 @@ use super::faults::refused;
 pub const TESTS: &[(&str, crate::Test)] = &[
     ("every_node_is_replaced_and_the_data_stays", every_node_is_replaced_and_the_data_stays),
     ("a_cluster_is_restored_from_its_keys_and_a_snapshot", a_cluster_is_restored_from_its_keys_and_a_snapshot),
+    ("a_diverged_local_server_is_resynced", a_diverged_local_server_is_resynced),
 ];
 
 const DEADLINE: Duration = Duration::from_secs(120);
@@ -73,6 +74,45 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
     ensure!(nodes(host)? == "agent-1 agent-2 server-2", "{}", nodes(host)?);
     ensure!(host.kontiki(&["list"])?.split_whitespace().skip(6).eq(["running", "1", "2", "6443"]));
     check_secret(host)
+}
+
+/// Two of three servers are reverted to stores that lack a write which the third has applied.
+fn a_diverged_local_server_is_resynced(host: &Host) -> Result<()> {
+    const REVERTED: [&str; 2] = ["server-1", "server-2"];
+    host.kontiki(&["up", "--servers", "3", "--agents", "0"])?;
+    let act = |action: &str, nodes: &[&str]| nodes.iter().try_for_each(|node| host.kontiki(&["node", action, node]).map(drop));
+    let store = |node: &str| host.state().join("nodes").join(node).join("store");
+    let label = |value: &str| {
+        let arguments = ["label", "--overwrite", "--request-timeout=5s", "namespace", "default", &format!("history={value}")];
+        eventually(DEADLINE, "a write succeeds", || host.kubectl()?.run(&arguments).map(Some))
+    };
+    act("stop", &REVERTED)?;
+    for node in REVERTED {
+        text(&Command::new("cp").arg("-a").arg(store(node)).arg(host.directory().join(node)).output()?)?;
+    }
+    act("start", &REVERTED)?;
+    host.kontiki(&["up"])?;
+    label("lost")?;
+    label("lost-too")?;
+    act("stop", &["server-3"])?;
+    act("stop", &REVERTED)?;
+    for node in REVERTED {
+        std::fs::remove_dir_all(store(node))?;
+        text(&Command::new("mv").arg(host.directory().join(node)).arg(store(node)).output()?)?;
+    }
+    act("start", &REVERTED)?;
+    label("new")?;
+
+    act("start", &["server-3"])?;
+    let remedy = format!("`kontiki node resync server-3 --name {}`", host.name);
+    eventually(DEADLINE, "status names the server", || {
+        let status = String::from_utf8(host.command(&["status"]).output()?.stdout)?;
+        ensure!(status.contains(&format!("has stopped serving: {remedy}")), "{status}");
+        Ok(Some(()))
+    })?;
+    refused(host, &["up"], &remedy)?;
+    eventually(DEADLINE, "the server copies the state", || act("resync", &["server-3"]).map(Some))?;
+    eventually(DEADLINE, "the cluster is healthy", || host.kontiki(&["status"]).map(Some)).map(drop)
 }
 
 /// Follows the procedure in docs/backup-restore.md to restore a cluster whose state directory was lost.

@@ -7,6 +7,7 @@ mod backup_settings;
 mod backups;
 mod certificates;
 mod cpu_models;
+mod divergence;
 mod explicit_flags;
 mod forming;
 mod member_removal;
@@ -37,6 +38,7 @@ const TESTS: &[(&str, Test)] = &[
     ("simulated_nodes_stay_ready_when_the_leader_is_killed", scale::leader_killed),
     ("server_without_its_data_forms_no_new_cluster", members::missing_data),
     ("a_reset_recovers_from_a_lost_quorum", members::reset),
+    ("a_diverged_server_stops_serving_until_it_is_resynced", divergence::quarantine_and_resync),
     ("the_encryption_key_is_rotated_through_interruptions", secrets::rotation),
     ("the_autoscaler_runs_a_command_for_each_machine", autoscaler::command),
     ("the_autoscaler_calls_a_grpc_provider", autoscaler::grpc),

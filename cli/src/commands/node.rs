@@ -113,6 +113,8 @@ enum Command {
         #[command(flatten)]
         stop: StopFlags,
     },
+    /// Copy the cluster's state to a server whose data has diverged; its own data is set aside
+    Resync(Target),
     /// Shut the node down gracefully; it stays down
     Stop {
         #[command(flatten)]
@@ -184,6 +186,7 @@ pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Resul
             output::line(format_args!("{node} was removed"))?;
             return report.iter().try_for_each(|line| output::line(super::cluster::printable(line)));
         }
+        Command::Resync(Target { node }) => return membership::resync(name, node),
         Command::OutOfService { target, undo, kubeconfig, context } => {
             let mut connection = Connection { kubeconfig: kubeconfig.clone(), context: context.clone(), ..Connection::default() };
             if given_name.is_some() && context.is_none() {

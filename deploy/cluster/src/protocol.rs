@@ -4,6 +4,7 @@
 //! a server reads no body from a client that is not authorized. The other paths are authorized as non-resource URLs.
 
 use std::{
+    collections::BTreeSet,
     fmt,
     net::{IpAddr, SocketAddr},
     str::FromStr,
@@ -23,6 +24,8 @@ pub const RENEW: &str = "/kontiki/v1/renew";
 /// `GET`: lists the [`Member`]s. `POST`: takes an [`AddMember`] and returns [`MemberAdded`]. `DELETE` with `/NAME` or `/ID`
 /// appended: removes that member and its Node, and can be repeated.
 pub const MEMBERS: &str = "/kontiki/v1/members";
+/// `POST` with `?member=ID`: makes that quarantined member set its data aside and join again, and returns the [`Member`].
+pub const RESYNC: &str = "/kontiki/v1/resync";
 /// `GET`: returns the latest [`KeyRotation`]. `POST`: starts a rotation unless one is in progress, and returns the current
 /// rotation.
 pub const KEY_ROTATION: &str = "/kontiki/v1/key-rotation";
@@ -232,6 +235,12 @@ pub struct ServerStatus {
     /// False for a version that accepts revoked certificates.
     #[serde(default)]
     pub enforces_revocations: bool,
+    /// IDs of the members whose data differs from the majority's.
+    #[serde(default)]
+    pub diverged: BTreeSet<u64>,
+    /// IDs of the members whose data differs from this server's, while no majority agrees.
+    #[serde(default)]
+    pub disputed: BTreeSet<u64>,
     /// Failures of the server's background tasks, such as a manifest that cannot be applied.
     pub problems: Vec<String>,
 }

@@ -20,7 +20,8 @@ use crate::{
 };
 
 /// Path for re-executing this binary. Falls back to `/proc/self/exe` if the file has been replaced.
-pub(super) fn this_program() -> PathBuf {
+#[must_use]
+pub fn this_program() -> PathBuf {
     std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into())
 }
 

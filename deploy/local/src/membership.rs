@@ -1,4 +1,4 @@
-//! Adds a node to a running local cluster, or removes one. The supervisor picks up the changed spec.
+//! Adds, removes and resyncs the nodes of a running local cluster. The supervisor picks up the changed spec.
 
 use std::{
     fs,
@@ -8,7 +8,11 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_cluster::operator::Cluster;
+use kontiki_host::{
+    files::{SECRET, write_atomically},
+    output,
+};
 
 use crate::{
     addons,
@@ -21,7 +25,7 @@ use crate::{
     readiness::Waiter,
     salvage,
     shutdown::{self, Reason},
-    spec::{ClusterSpec, Node, Role},
+    spec::{ClusterSpec, Formation, Node, Role},
     supervisor,
 };
 
@@ -88,6 +92,21 @@ fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&st
 pub fn remove(cluster: &str, node: &str, stop_timeout: Duration) -> Result<Vec<String>> {
     let change = Change::begin(cluster)?;
     change.remove(&change.spec.find_node(node)?, Volumes::Salvage, stop_timeout)
+}
+
+/// Makes a server whose data has diverged set it aside and copy the cluster's state, and waits until the server is ready.
+pub fn resync(cluster: &str, node: &str) -> Result<()> {
+    let Change { paths, spec, lock: _lock } = Change::begin(cluster)?;
+    let node = spec.find_node(node)?;
+    ensure!(node.role == Role::Server, "{} is not a server", node.name);
+    ensure!(spec.formation == Formation::Join, "cluster {cluster} has fixed members; restore it from a snapshot");
+    let others: Vec<Node> = spec.server_nodes().into_iter().filter(|server| *server != node).collect();
+    ensure!(!others.is_empty(), "{} is the only server", node.name);
+    let waiter = Waiter::new(&paths, &spec, Vec::new())?;
+    let name = node.name.clone();
+    let resync = async move |cluster: Cluster| cluster.resync_member(&name, |line| output::line(line)).await;
+    join::operate(&paths, &waiter.any_server(&others)?, resync)?;
+    waiter.servers(&[node])
 }
 
 /// Gives a node a token if its state was deleted, so that it can join again.

@@ -17,7 +17,7 @@ use crate::{
     forwarder::{probe::Probe, services},
     link,
     paths::Paths,
-    spec::{API_PORT, ClusterSpec, KUBELET_PORT, Node},
+    spec::{API_PORT, ClusterSpec, Formation, KUBELET_PORT, Node},
 };
 
 /// How long each wait may take.
@@ -103,7 +103,7 @@ impl Waiter {
     }
 
     /// Runs `check` repeatedly in the link namespace until `needed` nodes pass or [`DEADLINE`] expires. Returns the nodes that
-    /// passed the last check. Fails as soon as a watched node reports a crash loop.
+    /// passed the last check. Fails as soon as a watched node reports a crash loop or is quarantined.
     fn poll(
         &self,
         what: &'static str,
@@ -112,6 +112,7 @@ impl Waiter {
         check: impl AsyncFn(&[Node]) -> Vec<bool> + Send + 'static,
     ) -> Result<Vec<Node>> {
         let (paths, watched, nodes, progress) = (self.paths.clone(), self.watched.clone(), nodes.to_vec(), self.progress.clone());
+        let can_resync = self.spec.formation == Formation::Join;
         progress.set_message(what);
         progress.set_length(nodes.len() as u64);
         link::inside(&self.paths.link(), async move |_| {
@@ -132,6 +133,9 @@ impl Waiter {
                     if let Err(error) = crash_loop::check(&paths, &watched) {
                         return error;
                     }
+                    if can_resync && let Err(error) = check_quarantine(&paths, &watched) {
+                        return error;
+                    }
                     tokio::time::sleep(POLL).await;
                 }
             };
@@ -141,6 +145,17 @@ impl Waiter {
             }
             Ok(passed)
         })
+    }
+}
+
+/// Fails if one of `nodes` has stopped serving because its data has diverged.
+fn check_quarantine(paths: &Paths, nodes: &[Node]) -> Result<()> {
+    match nodes.iter().find(|node| kontiki_cluster::server::is_quarantined(&paths.store(&node.name))) {
+        Some(Node { name, .. }) => bail!(
+            "{name} holds other data than the majority; run `kontiki node resync {name} --name {}`, then this command again",
+            paths.name()
+        ),
+        None => Ok(()),
     }
 }
 

@@ -1,4 +1,4 @@
-//! `kontiki member`: lists and removes the servers of a cluster.
+//! `kontiki member`: lists, removes and resyncs the servers of a cluster.
 
 use anyhow::Result;
 use kontiki_cluster::operator::{
@@ -16,11 +16,17 @@ pub enum Command {
         /// The server's name or member ID
         name: String,
     },
+    /// Copy the cluster's state to a server whose data has diverged; its own data is set aside
+    Resync {
+        /// The server's name or member ID
+        name: String,
+    },
 }
 
 pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
     match command {
         Command::List => print_members(&members::summarize(&cluster.members().await?)),
+        Command::Resync { name } => cluster.resync_member(&name, |line| output::line(super::printable(line))).await,
         Command::Remove { name } => {
             let volumes = cluster.remove_member(&name).await?;
             output::line(format_args!("member {name} was removed"))?;

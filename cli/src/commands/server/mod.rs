@@ -7,6 +7,8 @@ mod flags;
 mod options;
 mod store_flags;
 
+use std::{os::unix::process::CommandExt, process::Command};
+
 use anyhow::{Context, Result, ensure};
 use kontiki_cluster as cluster;
 use kontiki_cluster::{
@@ -148,7 +150,9 @@ async fn run_in_cluster(
         arguments.node.validate()?;
     }
     options.backups.check()?;
+    let store_directory = options.store_directory();
     let Some(enrolled) = cancel.run_until_cancelled(cluster::server::enroll(options)).await.transpose()? else { return Ok(()) };
+    let Some(()) = cancel.run_until_cancelled(Box::pin(enrolled.await_resync())).await.transpose()? else { return Ok(()) };
     let agent = |runtime: &tokio::runtime::Runtime| {
         let (identity, data_dir) = enrolled.agent_identity()?;
         let options = arguments.node.options(identity, data_dir, arguments.profile, flags.all.clone())?;
@@ -163,7 +167,21 @@ async fn run_in_cluster(
         store: enrolled.store_options(),
     };
     let options = options::server(arguments, identity, flags.all.clone())?;
-    Box::pin(enrolled.run(options, agent, print_join_commands, cancel)).await
+    // The server cancels its own token when it fails, so `cancel` stands for a signal alone.
+    let result = Box::pin(enrolled.run(options, agent, print_join_commands, cancel.child_token())).await;
+    if result.is_err() && !cancel.is_cancelled() && cluster::server::is_quarantined(&store_directory) {
+        return restart().context("restart in quarantine");
+    }
+    result
+}
+
+/// Replaces the process with a new run of the same command. That closes every connection and stops every task that has seen the
+/// diverged data, and does not depend on a supervisor. Returns only on failure.
+fn restart() -> std::io::Result<()> {
+    let mut arguments = std::env::args_os();
+    let mut command = Command::new(kontiki_local::launch::this_program());
+    command.arg0(arguments.next().unwrap_or_default());
+    Err(command.args(arguments).exec())
 }
 
 fn print_join_commands(created: &Created) {

@@ -6,6 +6,7 @@ mod connection;
 pub mod kubeconfigs;
 pub mod members;
 pub mod nodes;
+mod resync;
 mod secrets;
 mod users;
 

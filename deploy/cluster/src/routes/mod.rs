@@ -7,6 +7,7 @@ mod long_poll;
 mod members;
 mod rate_limit;
 mod remove_member;
+mod resync;
 mod revocations;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -74,7 +75,10 @@ impl Routes {
             });
         }
         let options = &self.running.server.options;
+        let divergence = self.running.store.divergence();
         ServerStatus {
+            diverged: divergence.diverged,
+            disputed: divergence.disputed,
             full_disk: [options.store_directory(), options.directory()]
                 .iter()
                 .find_map(|directory| kontiki_node::disk::shortage(directory)),
@@ -121,6 +125,7 @@ impl Routes {
             }
             ("GET", protocol::BACKUPS, _) => encode(self.list_backups(call.info.flag("local")).await),
             ("POST", protocol::BACKUPS, _) => encode(self.request_backup_on(call.info.every("server").next()).await?),
+            ("POST", protocol::RESYNC, _) => encode(self.resync_member(call.info.parameter("member")).await?),
             ("GET", REVOCATIONS, _) => encode(self.revocations().await?),
             ("POST", REVOCATIONS, _) => encode(Box::pin(self.revoke(decode(&call.body)?)).await?),
             ("GET", protocol::MEMBERS, _) => encode(self.list_members(call.info.flag("consistent")).await?),

@@ -1,6 +1,6 @@
 //! Makes a server a voting member of the store, and keeps a former member from running.
 
-use std::{collections::BTreeMap, fs, net::IpAddr, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
@@ -106,7 +106,7 @@ async fn ensure_added(server: &Enrolled) -> Result<()> {
             if !is_unknown(&cluster_client(server)?, known.member_id).await {
                 return Ok(());
             }
-            fs::remove_dir_all(&directory).with_context(|| format!("remove {}", directory.display()))?;
+            super::resync::discard_member(&directory).with_context(|| format!("remove {}", directory.display()))?;
         }
         (Phase::Member | Phase::Joining, None) => {}
     }

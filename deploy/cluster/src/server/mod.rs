@@ -10,6 +10,7 @@ mod exclusion;
 mod explicit;
 mod membership;
 mod reset;
+mod resync;
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +30,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::membership::check_epoch;
-pub use self::{enrollment::enroll, explicit::run_explicit, reset::reset};
+pub use self::{enrollment::enroll, explicit::run_explicit, reset::reset, resync::is_quarantined};
 use crate::{
     agent::Identity,
     autoscaler, backup,
@@ -115,7 +116,9 @@ impl Options {
         Marker::new(&self.data_dir, Some(&self.kubeconfig))
     }
 
-    pub(super) fn store_directory(&self) -> PathBuf {
+    /// The directory of the store.
+    #[must_use]
+    pub fn store_directory(&self) -> PathBuf {
         self.store_dir.clone().unwrap_or_else(|| self.directory().join("store"))
     }
 }

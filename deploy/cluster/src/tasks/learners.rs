@@ -30,6 +30,8 @@ pub async fn run(running: Arc<Running>) {
             let (change, outcome) = match learner.name.as_str() {
                 "" if waited < START_DEADLINE => continue,
                 "" => (Change::Remove(learner.id), "removed a learner that never started"),
+                // A quarantined learner listens on its peer address, but does not vote.
+                _ if running.store.divergence().diverged.contains(&learner.id) => continue,
                 // Do not promote a learner that is down, because an unavailable voter could break the quorum.
                 _ if !is_running(&learner.peer_ur_ls).await => continue,
                 _ => (Change::Promote(learner.id), "promoted a learner"),

@@ -3,6 +3,7 @@
 //! Each root cause is reported once. Causes are checked before their symptoms, and later checks skip machines that are known to
 //! be down.
 
+mod divergence;
 mod nodes;
 mod servers;
 #[cfg(test)]
@@ -39,6 +40,7 @@ pub fn diagnose(observed: &Observed, now: Timestamp) -> Report {
         diagnosis.add("Stopped", format!("cluster {name} is stopped"), format!("`kontiki up --name {name}` starts it"));
         return summarize(observed, Verdict::Stopped, diagnosis.problems, now);
     }
+    diagnosis.check_divergence();
     diagnosis.check_servers();
     diagnosis.check_nodes(now);
     diagnosis.check_workloads(now);

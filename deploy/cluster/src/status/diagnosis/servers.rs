@@ -83,6 +83,9 @@ impl<'a> Diagnosis<'a> {
         for server in host.servers().filter(|server| server.process == Process::Running && !server.api_ready && running >= needed)
         {
             let name = server.name.as_str();
+            if self.down.contains(name) {
+                continue;
+            }
             if !server.cannot_decrypt {
                 self.add_down("ServerDown", name, &format!("{name} is running but not ready"), self.revive(name, ""));
             } else if self.observed.members.is_empty() {

@@ -52,6 +52,28 @@ fn check(change: impl FnOnce(&mut Observed, &mut Objects), expected: &[&str]) ->
 }
 
 #[test]
+fn diverged_server_is_reported_once_with_the_resync_command() {
+    let quarantine = |observed: &mut Observed, objects: &mut Objects| {
+        observed.members[0].status.as_mut().unwrap().diverged.insert(3);
+        // This server has not compared since the majority formed.
+        observed.members[1].status.as_mut().unwrap().disputed.insert(3);
+        observed.members[2].status = None;
+        objects.nodes[2] = node("s3", &[]);
+    };
+    check(quarantine, &["server s3 holds other data than the majority and has stopped serving: `kontiki member resync s3`"]);
+}
+
+#[test]
+fn servers_that_differ_without_a_majority_are_left_to_the_operator() {
+    let dispute = |observed: &mut Observed, _: &mut Objects| {
+        observed.members[0].status.as_mut().unwrap().disputed.insert(2);
+        observed.members[2].status = None;
+    };
+    let undecided = "servers s1, s2 hold different data and no majority agrees, so none was chosen: start the servers";
+    check(dispute, &[undecided, "server s3 is unreachable"]);
+}
+
+#[test]
 fn unreadable_state_is_unknown_and_not_healthy() {
     assert_eq!(check(|_, _| {}, &[]), Verdict::Healthy);
     let forbid = |observed: &mut Observed, _: &mut Objects| observed.unknown.push(("pods", "forbidden".to_owned()));
