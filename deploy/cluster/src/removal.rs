@@ -85,8 +85,9 @@ impl Removal {
     }
 }
 
+/// A full store must not prevent a removal, which revokes access.
 async fn write(store: &dyn Kv, key: &str, value: Vec<u8>) -> Result<(), Error> {
-    store.txn(transaction(Vec::new(), vec![put(key.to_owned(), value)])).await.map(drop)
+    store.txn_over_quota(transaction(Vec::new(), vec![put(key.to_owned(), value)])).await.map(drop)
 }
 
 /// Deletes an attempt that the store has refused.
