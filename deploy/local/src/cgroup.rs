@@ -174,6 +174,16 @@ impl Cgroup {
         Ok(processes(&self.directories()?))
     }
 
+    /// The processes in all children of the cgroup except `excluded`, in any hierarchy. They may be in `excluded` too, because a
+    /// container stays in its parent process's cgroup in the hierarchies that its runtime does not manage.
+    pub fn processes_beside(&self, excluded: &Self) -> Result<BTreeSet<i32>> {
+        let excluded = excluded.directories()?;
+        let entries = self.directories()?.into_iter().flat_map(fs::read_dir).flatten().flatten();
+        let children: Vec<PathBuf> =
+            entries.map(|entry| entry.path()).filter(|path| path.is_dir() && !excluded.contains(path)).collect();
+        Ok(processes(&children))
+    }
+
     /// Kills every process in the cgroup and its descendants, and removes those cgroups.
     pub fn destroy(&self) -> Result<()> {
         let (directories, deadline) = (self.directories()?, Instant::now() + KILL_DEADLINE);

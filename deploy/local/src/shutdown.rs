@@ -123,8 +123,8 @@ fn agents(paths: &Paths, node: &Node) -> Result<Vec<i32>> {
 }
 
 fn pod_processes(paths: &Paths, node: &Node) -> Result<Vec<i32>> {
-    let all = Cgroup::node(paths, &node.name).processes()?;
-    Ok(all.difference(&Cgroup::system(paths, &node.name).processes()?).copied().collect())
+    let pods = Cgroup::node(paths, &node.name).processes_beside(&Cgroup::system(paths, &node.name))?;
+    Ok(pods.into_iter().collect())
 }
 
 /// Resumes the processes of a node that `node pause` has stopped, except for `frozen`.
