@@ -19,7 +19,7 @@ use serde_json::Value;
 use super::{
     Guard, Quota, Storage,
     guard::{read_conflicts_on_failure, refusals},
-    keys, store_failure, unknown_outcome,
+    is_store_full, keys, store_failure, unknown_outcome,
 };
 use crate::{addresses::AllocationError, metrics::store::timed};
 
@@ -297,7 +297,12 @@ impl Transaction<'_> {
         read_conflicts_on_failure(&mut request, &self.key, &guard);
         let operation = if written.is_some() { "update" } else { "delete" };
         let quota = if is_expulsion { Quota::Exempt } else { self.quota };
-        let (answer, unknown) = self.storage.commit_with_resend(operation, self.resource, request, quota).await?;
+        let committed = self.storage.commit_with_resend(operation, self.resource, request, quota).await;
+        // A full store refuses a put without comparing revisions, but the current object may need only a deletion.
+        if !self.fresh && committed.as_ref().is_err_and(is_store_full) && !Box::pin(self.is_current()).await? {
+            return Ok(None);
+        }
+        let (answer, unknown) = committed?;
         let found = first_pair(&answer);
         let done = match &unknown {
             _ if answer.succeeded => Some(revision_of(&answer)),
