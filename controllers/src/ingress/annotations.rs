@@ -80,7 +80,7 @@ impl Annotations {
                 }
             }
             Demand::Unsupported => {
-                self.forbid("UnsupportedAnnotation", &format!("{key} may restrict access and is not supported"))
+                self.forbid("UnsupportedAnnotation", &format!("{key} may restrict access and is not supported"));
             }
         }
     }

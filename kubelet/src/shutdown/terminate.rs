@@ -145,7 +145,7 @@ impl Termination<'_> {
                 ));
             }
         };
-        end_after(self.pre_stop(pod, observed, stop), stop.grace, signal).await;
+        Box::pin(end_after(self.pre_stop(pod, observed, stop), stop.grace, signal)).await;
         ended.note(&stop.id);
         result
     }

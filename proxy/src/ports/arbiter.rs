@@ -71,7 +71,7 @@ pub(super) async fn run(options: &Options, sources: Sources<'_>, cancel: &Cancel
             () = tokio::time::sleep_until(next_poll.unwrap_or_else(Instant::now).into()), if next_poll.is_some() => {}
         }
     }
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 fn watch_pods(options: &Options, cancel: &CancellationToken) -> Reflector<Pod> {
