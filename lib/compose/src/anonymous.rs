@@ -86,9 +86,13 @@ impl Service {
     #[must_use]
     pub fn workload_with(&self, storage: &Storage, handover: &Handover) -> Value {
         let mut workload = self.workload.clone();
-        let template = &mut workload["spec"]["template"];
         let request = json!(Request { paths: &self.anonymous_volumes, handover });
-        template["metadata"]["annotations"][ANNOTATION] = request.to_string().into();
+        workload["spec"]["template"]["metadata"]["annotations"][ANNOTATION] = request.to_string().into();
+        // The digest omits the storage, which `convert` cannot know. `up` recreates a Job itself when it adds storage.
+        if workload["kind"] == "Job" {
+            workload["metadata"]["annotations"][IMMUTABLE_ANNOTATION] = digest(&workload["spec"]).into();
+        }
+        let template = &mut workload["spec"]["template"];
         let volume = match storage {
             Storage::None => None,
             Storage::Pod => Some(json!({"name": VOLUME, "emptyDir": {}})),
@@ -98,9 +102,6 @@ impl Service {
             push(&mut template["spec"]["volumes"], volume);
             let mount = json!({"name": VOLUME, "mountPath": format!("/.{VOLUME}")});
             push(&mut template["spec"]["containers"][0]["volumeMounts"], mount);
-        }
-        if workload["kind"] == "Job" {
-            workload["metadata"]["annotations"][IMMUTABLE_ANNOTATION] = digest(&workload["spec"]).into();
         }
         workload
     }
