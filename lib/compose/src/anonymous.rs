@@ -88,8 +88,8 @@ impl Service {
         let mut workload = self.workload.clone();
         let request = json!(Request { paths: &self.anonymous_volumes, handover });
         workload["spec"]["template"]["metadata"]["annotations"][ANNOTATION] = request.to_string().into();
-        // The digest omits the storage, which `convert` cannot know. `up` recreates a Job itself when it adds storage.
-        if workload["kind"] == "Job" {
+        // The digest covers only what the file says, so that `convert` agrees with it. `up` recreates a Job when it adds storage.
+        if workload["kind"] == "Job" && !self.anonymous_volumes.is_empty() {
             workload["metadata"]["annotations"][IMMUTABLE_ANNOTATION] = digest(&workload["spec"]).into();
         }
         let template = &mut workload["spec"]["template"];
