@@ -29,7 +29,8 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<Owner>) -> Resul
         return Ok(());
     }
     let directory = path.parent().context("the path has no parent directory")?;
-    fs::create_dir_all(directory).with_context(|| format!("create directory {}", directory.display()))?;
+    let missing = directory.ancestors().take_while(|ancestor| !ancestor.exists()).count();
+    create_directory(directory)?;
     let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
     let write = || -> std::io::Result<()> {
         // The directory may be user-writable, so root must not follow a symlink here. If the removal fails, so does `create_new`.
@@ -41,7 +42,9 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<Owner>) -> Resul
         file.write_all(contents)?;
         file.sync_all()?;
         fs::rename(&temporary, path)?;
-        File::open(directory)?.sync_all()
+        // A new directory survives a power cut only once its parent is synced too.
+        let mut changed = directory.ancestors().take(missing + 1).map(|changed| Path::new(".").join(changed));
+        changed.try_for_each(|changed| File::open(changed)?.sync_all())
     };
     write().with_context(|| format!("write {}", path.display()))
 }
