@@ -5,7 +5,7 @@
 mod client;
 mod image;
 
-use std::{fs, process::Command};
+use std::{fs, io::Write, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
@@ -132,9 +132,10 @@ fn node_stop_and_start(host: &Host) -> Result<()> {
 }
 
 fn upgrade_by_up(host: &Host) -> Result<()> {
-    // `up` takes any other file for another build.
+    // `up` compares the executables' contents, so one more byte makes another build.
     let previous = host.directory().join("kontiki-previous");
     fs::copy(binary().context("no binary")?, &previous)?;
+    fs::File::options().append(true).open(&previous)?.write_all(&[0])?;
     wait("the copy can be executed", || Ok(Command::new(&previous).arg("--version").output()?))?;
     text(&host.command_of(&previous, &["up", "--servers=1", "--agents=1"]).output()?)?;
     let client = start_database(host)?;
