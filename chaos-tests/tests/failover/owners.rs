@@ -2,9 +2,9 @@
 
 use std::net::TcpListener;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    host::{DEADLINE, Host},
+    host::{DEADLINE, Host, TINY},
     suites::Test,
 };
 use nix::sys::signal::Signal;
@@ -16,7 +16,10 @@ use crate::{
     wait,
 };
 
-pub const TESTS: &[(&str, Test)] = &[("hosts_and_ports_stay_with_their_first_owner_until_released", first_owner)];
+pub const TESTS: &[(&str, Test)] = &[
+    ("hosts_and_ports_stay_with_their_first_owner_until_released", first_owner),
+    ("localhost_ports_stay_with_their_first_owner_over_a_restart", on_localhost),
+];
 
 const NODE: &str = "192.0.2.10";
 
@@ -99,4 +102,51 @@ fn first_owner(host: &Host) -> Result<()> {
 
     run(host, "delete service web tcp")?;
     wait("the released ports are served", || receives(8080, "blog").and(receives(30080, "blog")))
+}
+
+fn on_localhost(host: &Host) -> Result<()> {
+    let responds = |port: u16, expected: &str| {
+        wait(&format!("{expected} has port {port}"), || contains(&get(&format!("127.0.0.1:{port}"), DEADLINE)?, expected))
+    };
+    let local_pod = |name: &str| {
+        let mut pod = pod(name);
+        pod["spec"]["nodeName"] = "server-1".into();
+        pod
+    };
+    let published = |name: &str, port: u16, node_port: u16| {
+        let ports = json!([{ "port": port, "targetPort": 80, "nodePort": node_port }]);
+        let mut service = service(name, json!({ "type": "NodePort", "ports": ports }));
+        service["metadata"]["annotations"] = json!({ "kontiki.io/localhost": "true" });
+        service
+    };
+    host.up(&[])?;
+    run(host, "create namespace team")?;
+    let first = [local_pod("first"), service("web", json!({})), ingress(""), published("admin", 8123, 30_020)];
+    wait("the first application is created", || apply(host, &first))?;
+    responds(80, "first")?;
+    responds(8123, "first")?;
+
+    let second = [local_pod("second"), published("web", 80, 30_010), published("admin", 8123, 30_011)].map(in_team);
+    wait("the second application is created", || apply(host, &second))?;
+    let first_keeps_its_ports = || {
+        responds(30_010, "second")?;
+        responds(80, "first")?;
+        responds(8123, "first")
+    };
+    first_keeps_its_ports()?;
+    wait("both losers have an event", || {
+        let events = run(host, "get events -n team --field-selector reason=PortInUse")?;
+        contains(&events, "the routes of another namespace")?;
+        contains(&events, "a Service in the namespace default")
+    })?;
+    host.write("compose.yaml", format!("services: {{web: {{image: '{TINY}', ports: ['80:80']}}}}"))?;
+    let refusal = run(host, "compose up -p third").err().context("a project took the ingress's port")?;
+    contains(&format!("{refusal:#}"), "port 80 is in use")?;
+
+    run(host, "down --keep-data --stop-timeout 1s")?;
+    run(host, "up")?;
+    first_keeps_its_ports()?;
+    run(host, "delete ingress/web service/admin")?;
+    responds(80, "second")?;
+    responds(8123, "second")
 }

@@ -40,6 +40,8 @@ mod datagrams;
 mod handover;
 pub(super) mod ingress;
 pub(super) mod load_balancer;
+mod localhost;
+mod owners;
 pub mod probe;
 pub mod services;
 
@@ -146,7 +148,7 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
             let members = backends::follow(&paths, specs, places_sender, &transport);
             let members = async { stop.run_until_cancelled(members).await.unwrap_or(Ok(())) };
             let nodes = ingress::watch_nodes(client.clone(), served_sender, stop.clone());
-            let follow = services::watch_services(client, Range { api_port: spec.port }, entrances_sender, stop.clone());
+            let follow = services::watch_services(&paths, client, Range { api_port: spec.port }, entrances_sender, stop.clone());
             let follow = async {
                 tokio::join!(follow, nodes);
                 anyhow::Ok(())

@@ -66,7 +66,7 @@ impl Paths {
 
     /// The entries of the cluster's directory in deletion order: derived files before their sources.
     #[must_use]
-    pub fn parts(&self) -> [PathBuf; 11] {
+    pub fn parts(&self) -> [PathBuf; 12] {
         [
             self.nodes(),
             self.kept(),
@@ -75,6 +75,7 @@ impl Paths {
             self.pki(),
             self.created_mount_points(),
             self.ingress_ports(),
+            self.localhost_owners(),
             self.chaos_lock(),
             self.supervisor_log(),
             self.supervisor_lock(),
@@ -86,6 +87,12 @@ impl Paths {
     #[must_use]
     pub fn chaos_lock(&self) -> PathBuf {
         self.root.join("chaos.lock")
+    }
+
+    /// The namespace that has each Service port on the host's 127.0.0.1.
+    #[must_use]
+    pub fn localhost_owners(&self) -> PathBuf {
+        self.root.join("localhost-owners.json")
     }
 
     /// The host ports on which the supervisor serves the ingress.

@@ -61,7 +61,7 @@ pub(super) fn backends(served: &Served, port: u16) -> Arc<Backends> {
     Arc::new(Backends { nodes: served.get(&port).cloned().unwrap_or_default(), ..Backends::default() })
 }
 
-/// Keeps a host port for each served port until one of the channels closes. A Service that needs a host port gets it.
+/// Keeps a host port for each served port until one of the channels closes. It yields the host ports in `services`.
 pub(super) async fn listen(
     paths: Paths,
     mut served: watch::Receiver<Served>,
@@ -69,6 +69,10 @@ pub(super) async fn listen(
     connections: mpsc::Sender<Accepted>,
 ) {
     let mut open = BTreeMap::<u16, (SocketAddr, DropGuard)>::new();
+    // Until the Services are known, any port may belong to one.
+    if services.changed().await.is_err() {
+        return;
+    }
     loop {
         let (wanted, taken) = (served.borrow_and_update().clone(), services.borrow_and_update().all.clone());
         let is_free = |address: &SocketAddr| taken.iter().all(|port| port.address != *address);

@@ -4,6 +4,7 @@
 
 use std::{
     collections::BTreeSet,
+    fmt,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -21,7 +22,11 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::load_balancer::Range;
+use super::{
+    load_balancer::Range,
+    localhost::Ledger,
+    owners::{Owners, Request},
+};
 use crate::{paths::Paths, spec::ClusterSpec};
 
 pub(super) const USER_AGENT: &str = "kontiki-up";
@@ -32,14 +37,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Service {
-    metadata: Metadata,
+    pub(super) metadata: Metadata,
     pub spec: Spec,
     pub status: Status,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-struct Metadata {
+pub(super) struct Metadata {
+    pub uid: String,
     annotations: Annotations,
 }
 
@@ -95,6 +101,30 @@ pub enum Protocol {
     Udp,
 }
 
+impl fmt::Display for Protocol {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Tcp => "TCP",
+            Self::Udp => "UDP",
+        })
+    }
+}
+
+impl Service {
+    /// Each node port on 127.0.0.1, and with the annotation each of the Service's own ports.
+    fn localhost_ports(&self) -> impl Iterator<Item = ForwardedPort> {
+        let is_annotated = self.metadata.annotations.localhost == "true";
+        self.spec.node_ports().flat_map(move |(protocol, port, node_port)| {
+            let ports = [node_port].into_iter().chain(is_annotated.then_some(port));
+            ports.map(move |port| ForwardedPort { protocol, address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)), node_port })
+        })
+    }
+
+    pub(super) fn localhost_requests<'a>(&self, namespace: &'a str) -> impl Iterator<Item = Request<'a>> {
+        self.localhost_ports().map(move |port| port.request(namespace))
+    }
+}
+
 impl Spec {
     /// Protocol, Service port and node port of each TCP or UDP port that has a node port.
     pub fn node_ports(&self) -> impl Iterator<Item = (Protocol, u16, u16)> {
@@ -122,6 +152,12 @@ pub struct ForwardedPort {
     pub node_port: u16,
 }
 
+impl ForwardedPort {
+    fn request(self, namespace: &str) -> Request<'_> {
+        Request { namespace, protocol: self.protocol, port: self.address.port() }
+    }
+}
+
 /// The Service ports that are forwarded from the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForwardedPorts {
@@ -146,28 +182,39 @@ pub(super) fn transport(paths: &Paths, servers: Vec<String>) -> Result<Arc<Https
 }
 
 /// Watches the Services until `cancel`.
-pub async fn watch_services(client: Client, range: Range, entrances: watch::Sender<ForwardedPorts>, cancel: CancellationToken) {
+pub async fn watch_services(
+    paths: &Paths,
+    client: Client,
+    range: Range,
+    entrances: watch::Sender<ForwardedPorts>,
+    cancel: CancellationToken,
+) {
     let changed = Arc::new(Notify::new());
     let notify = Arc::clone(&changed);
     let options = ReflectorOptions::default();
     let services: Reflector<Service> =
         Reflector::start(client.clone(), SERVICES, options, move |_| notify.notify_one(), cancel.clone());
-    let mut is_done = true;
-    loop {
-        tokio::select! {
-            () = changed.notified() => {}
-            () = tokio::time::sleep(RETRY_DELAY), if !is_done => {}
-            () = cancel.cancelled() => return,
-        }
+    let mut ledger = Ledger::start(paths, &client, Arc::clone(&changed), &cancel);
+    // A partial list would release the ports of the missing Services.
+    services.synced().await;
+    // The ingress waits for the first update, even if that changes nothing.
+    let mut is_first = true;
+    while !cancel.is_cancelled() {
+        let mut is_done = ledger.is_synced();
         let services = services.entries();
-        let now = forwarded_ports(services.iter().map(|(_, service)| &**service), range);
-        entrances.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
-        is_done = true;
+        let now = forwarded_ports(&services, &ledger.update(&services), range);
+        entrances.send_if_modified(|before| std::mem::replace(before, now) != *before || is_first);
+        is_first = false;
         for (key, address) in range.plan(&services) {
             if let Err(error) = publish(&client, &key, address).await {
                 tracing::warn!(%key, %error, "cannot update the LoadBalancer address of a Service");
                 is_done = false;
             }
+        }
+        tokio::select! {
+            () = changed.notified() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !is_done => {}
+            () = cancel.cancelled() => {}
         }
     }
 }
@@ -183,16 +230,14 @@ async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) ->
     }
 }
 
-/// Lists node ports on 127.0.0.1, and Service ports on their LoadBalancer addresses.
-fn forwarded_ports<'a>(services: impl Iterator<Item = &'a Service>, range: Range) -> ForwardedPorts {
+/// Lists the ports on 127.0.0.1 that the Services' namespaces own, and Service ports on their LoadBalancer addresses.
+fn forwarded_ports(services: &[(ObjectKey, Arc<Service>)], owners: &Owners, range: Range) -> ForwardedPorts {
     let mut entrances = ForwardedPorts::default();
-    for service in services {
-        let localhost = (service.metadata.annotations.localhost == "true").then_some(Ipv4Addr::LOCALHOST);
-        let addresses: Vec<Ipv4Addr> = range.own(service).chain(localhost).collect();
+    for (key, service) in services {
+        entrances.all.extend(service.localhost_ports().filter(|port| owners.grants(port.request(&key.namespace))));
         for (protocol, port, node_port) in service.spec.node_ports() {
-            let at = |address: Ipv4Addr, port| ForwardedPort { protocol, address: SocketAddr::from((address, port)), node_port };
-            entrances.all.insert(at(Ipv4Addr::LOCALHOST, node_port));
-            entrances.all.extend(addresses.iter().map(|address| at(*address, port)));
+            let at = |address: Ipv4Addr| ForwardedPort { protocol, address: SocketAddr::from((address, port)), node_port };
+            entrances.all.extend(range.own(service).map(at));
             if service.spec.is_spread() {
                 entrances.spread.insert(node_port);
             }
@@ -206,6 +251,12 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    fn ports_of(service: Service) -> ForwardedPorts {
+        let requests: Vec<_> = service.localhost_requests("default").collect();
+        let owners = Owners::default().update(&requests, &[].into());
+        forwarded_ports(&[(ObjectKey::new("default", "web"), Arc::new(service))], &owners, Range { api_port: 6443 })
+    }
+
     #[test]
     fn only_tcp_and_udp_ports_with_a_node_port_are_forwarded() {
         let ports = json!([
@@ -214,7 +265,7 @@ mod tests {
         ]);
         let status = json!({"loadBalancer": {"ingress": [{"ip": "127.25.43.7"}, {"ip": "192.0.2.1"}]}});
         let service: Service = serde_json::from_value(json!({"spec": {"ports": ports}, "status": status})).unwrap();
-        let entrances = forwarded_ports([service].iter(), Range { api_port: 6443 });
+        let entrances = ports_of(service);
         let shown: Vec<String> =
             entrances.all.iter().map(|one| format!("{:?} {} {}", one.protocol, one.address, one.node_port)).collect();
         let wanted =
@@ -228,7 +279,7 @@ mod tests {
             let ports = json!([{"protocol": "TCP", "port": 80, "nodePort": 30080}]);
             let spec = json!({"ports": ports, "externalTrafficPolicy": policy, "sessionAffinity": affinity});
             let service: Service = serde_json::from_value(json!({ "spec": spec })).unwrap();
-            let entrances = forwarded_ports([service].iter(), Range { api_port: 6443 });
+            let entrances = ports_of(service);
             assert_eq!(entrances.spread.contains(&30080), wanted, "{policy} {affinity}");
         };
         check("Local", "None", true);

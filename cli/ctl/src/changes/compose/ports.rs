@@ -9,9 +9,11 @@ use std::{
 use anyhow::{Result, anyhow, ensure};
 use kontiki_api::{
     object::meta,
-    resources::{NODES, SERVICES},
+    records,
+    resources::{SECRETS, SERVICES},
 };
 use kontiki_compose::SERVICE_LABEL;
+use kontiki_routes::Shard;
 use serde_json::Value;
 
 use super::stack::Stack;
@@ -50,12 +52,7 @@ pub async fn check_free(stack: &Stack, desired: &[Object]) -> Result<()> {
     }
     let live = stack.list(&[SERVICES]).await?;
     let mut own = published(&live);
-    // The ingress yields its ports to Services. For a user who cannot list the nodes, they count as in use.
-    let nodes = stack.session.list(&Target::all(&ResourceType::builtin(&NODES), "")).await;
-    for node in nodes.map(|list| list.items).unwrap_or_default() {
-        let ports = meta::annotation(&node.value, kontiki_routes::PORTS_ANNOTATION).unwrap_or_default();
-        own.extend(ports.split(',').filter_map(|port| port.parse::<u16>().ok()).map(|port| ("TCP", port)));
-    }
+    own.extend(yielded_ingress_ports(stack).await.into_iter().map(|port| ("TCP", port)));
     for (protocol, port) in published(desired).into_iter().filter(|port| !own.contains(port)) {
         let address = (Ipv4Addr::LOCALHOST, port);
         let bind = || if protocol == "UDP" { UdpSocket::bind(address).err() } else { TcpListener::bind(address).err() };
@@ -67,6 +64,18 @@ pub async fn check_free(stack: &Stack, desired: &[Object]) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// The ports that the ingress yields to the project, because no other namespace has routes on them. Empty for a user who cannot
+/// read the routing table.
+async fn yielded_ingress_ports(stack: &Stack) -> Vec<u16> {
+    let secrets = Target::all(&ResourceType::builtin(&SECRETS), records::NAMESPACE);
+    let table = stack.session.list(&Target { field_selector: kontiki_routes::FIELD_SELECTOR.to_owned(), ..secrets }).await;
+    let secrets = table.map(|list| list.items).unwrap_or_default();
+    let shards = secrets.iter().filter_map(|secret| records::decode::<Shard>(kontiki_routes::RECORD_KIND, &secret.value));
+    let (own, foreign): (Vec<Shard>, Vec<Shard>) = shards.partition(|shard| shard.source.namespace == stack.session.namespace);
+    let taken: Vec<u16> = foreign.iter().flat_map(Shard::ports).collect();
+    own.iter().flat_map(Shard::ports).filter(|port| !taken.contains(port)).collect()
 }
 
 /// Applies where the nodes' addresses serve as the load balancer. For a user who cannot list all Services, [`wait`] reports it.
