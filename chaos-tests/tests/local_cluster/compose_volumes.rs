@@ -1,6 +1,6 @@
 //! The anonymous volumes of `kontiki compose`, and those that an image declares.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{host::Host, tiny_image::TinyImage};
 use serde_json::json;
 
@@ -12,7 +12,8 @@ use crate::{
 pub const TESTS: &[(&str, crate::Test)] = &[("data_survives_restarts_and_updates", |host| {
     run(host, "up --servers 1 --agents 2")?;
     data_survives_an_update(host)?;
-    replicas_and_jobs_keep_their_own_data(host)
+    replicas_and_jobs_keep_their_own_data(host)?;
+    legacy_service_changes_unless_data_would_be_lost(host)
 })];
 
 /// `/data/inner` is the image's volume below a named one, and `/bin` an anonymous one that is useless without the image's files.
@@ -111,4 +112,23 @@ fn replicas_and_jobs_keep_their_own_data(host: &Host) -> Result<()> {
     let claims = run(host, "get pvc -n shop -o name")?;
     ensure!(claims.is_empty(), "{claims}");
     Ok(())
+}
+
+/// Needs the image of [`start_project`], and several nodes or a CRI runtime. `convert` prints the workloads that 0.3.0 created.
+pub fn legacy_service_changes_unless_data_would_be_lost(host: &Host) -> Result<()> {
+    let write = |stateless: u32, stateful: u32| {
+        let stateless = format!("stateless: {{image: 'db:1', scale: 2, tmpfs: /data/inner, environment: [LEVEL={stateless}]}}");
+        let stateful = format!("stateful: {{image: 'db:1', scale: 2, environment: [LEVEL={stateful}]}}");
+        host.write("compose.yaml", format!("{{name: legacy, services: {{{stateless}, {stateful}}}}}"))
+    };
+    write(1, 1)?;
+    host.write("legacy.yaml", run(host, "compose convert")?)?;
+    run(host, "apply -f legacy.yaml --server-side --field-manager kontiki-compose")?;
+    run(host, "compose up --timeout 2m")?;
+
+    write(2, 1)?;
+    contains(&run(host, "compose up --timeout 2m")?, "deployment.apps/stateless configured")?;
+    write(2, 2)?;
+    let refusal = run(host, "compose up --timeout 2m").err().context("an update discarded a replica's volume")?;
+    contains(&format!("{refusal:#}"), "cannot hand over its anonymous volumes")
 }

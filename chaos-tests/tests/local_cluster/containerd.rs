@@ -87,7 +87,8 @@ fn orderly_stop(host: &Host) -> Result<()> {
     host.kontiki(&["node", "stop", "server-1"])?;
     host.kontiki(&["node", "start", "server-1"])?;
     stops::pods_run_again(host, 1)?;
-    compose_volumes::data_survives_an_update(host)
+    compose_volumes::data_survives_an_update(host)?;
+    compose_volumes::legacy_service_changes_unless_data_would_be_lost(host)
 }
 
 /// Starts an offline cluster whose only registry is a mirror on the host, with a private CA and a password.

@@ -32,6 +32,8 @@ pub const ANNOTATION: &str = "compose.kontiki.io/anonymous-volumes";
 pub const VOLUME: &str = "anonymous-volumes";
 /// The waiting reason of a container that needs [`VOLUME`] and lacks it. `kontiki compose up` then adds it.
 pub const REQUIRED: &str = "AnonymousVolumesRequired";
+/// The condition of a pod from 0.3.0 that tells `kontiki compose up` whether its image's volumes hold data to take over.
+pub const IMAGE_VOLUMES_CONDITION: &str = "compose.kontiki.io/ImageVolumes";
 const SERVICE_LABEL: &str = "compose.kontiki.io/service";
 
 /// The value of [`ANNOTATION`].

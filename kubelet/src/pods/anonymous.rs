@@ -6,7 +6,12 @@ use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, VolumeMount};
 use kontiki_client::events::EventType;
 
-use super::{Pods, actions::NotStarted, model, worker::Worker};
+use super::{
+    Pods,
+    actions::NotStarted,
+    model::{self, Observed},
+    worker::Worker,
+};
 use crate::{
     Options,
     anonymous_volumes::{
@@ -41,6 +46,18 @@ pub(super) async fn maintain_layers(options: Options, pods: Pods) {
 }
 
 impl Worker {
+    /// Determines once whether a Compose pod from 0.3.0 has image volumes. The next sync repeats a failed attempt.
+    pub(super) async fn inspect_legacy_image(&self, pod: &Pod, observed: &Observed) {
+        let Some(spec) = anonymous_volumes::legacy_container(pod) else { return };
+        let Some(container) = observed.newest(&spec.name) else { return };
+        if self.memory.lock().has_image_volumes.is_some() {
+            return;
+        }
+        if let Ok(declared) = self.options.images.declared_volumes(&container.image_ref).await {
+            self.memory.lock().has_image_volumes = Some(!Request::default().volumes(spec, &declared).is_empty());
+        }
+    }
+
     /// Returns the container's spec with the mounts of its anonymous volumes, or `None` if its pod requests none.
     pub(super) async fn with_anonymous_volumes(
         &self,

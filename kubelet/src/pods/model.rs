@@ -152,6 +152,8 @@ pub struct WorkerState {
     pub group_limits: Option<Resources>,
     /// The error from the last attempt to actuate a resize.
     pub resize_error: Option<String>,
+    /// Whether the container of a Compose pod from 0.3.0 has a volume that only its image declares. `None` for other pods.
+    pub has_image_volumes: Option<bool>,
 }
 
 /// Formats a pod as `name_namespace(uid)` for events and messages.

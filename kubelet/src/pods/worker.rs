@@ -175,6 +175,7 @@ impl Worker {
         }
         self.keep_probing(&pod, &observed);
         self.read_messages(&pod, &observed);
+        self.inspect_legacy_image(&pod, &observed).await;
         let memory = {
             let mut memory = self.memory.lock();
             memory.is_withdrawn = self.handle.is_withdrawn(model::uid(&pod));

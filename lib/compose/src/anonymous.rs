@@ -17,6 +17,8 @@ const ANNOTATION: &str = "compose.kontiki.io/anonymous-volumes";
 const VOLUME: &str = "anonymous-volumes";
 /// The waiting reason of a container whose pod lacks that volume.
 pub const STORAGE_REQUIRED: &str = "AnonymousVolumesRequired";
+/// The condition of a pod from 0.3.0 with which its node reports whether the image declares a volume that the pod does not mount.
+pub const IMAGE_VOLUMES_CONDITION: &str = "compose.kontiki.io/ImageVolumes";
 /// Label of a claim with anonymous volumes: [`ATTACHED`] or [`DETACHED`].
 pub const CLAIM_LABEL: &str = "compose.kontiki.io/anonymous";
 /// The service uses the claim.

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::{Input, is_terminal, time};
 use crate::{
+    anonymous_volumes::IMAGE_VOLUMES_CONDITION,
     pods::{
         model::{self, is_sidecar},
         preemption, resize, restart,
@@ -97,6 +98,9 @@ impl Input<'_> {
         ];
         if restart::has_restart_all_rule(self.pod) {
             conditions.push(self.all_containers_restarting(phase));
+        }
+        if let Some(has_volumes) = self.memory.has_image_volumes {
+            conditions.push(self.condition(IMAGE_VOLUMES_CONDITION, has_volumes.then_some(()).ok_or(("", String::new()))));
         }
         // A completed pod is always initialized.
         if phase == "Succeeded" {

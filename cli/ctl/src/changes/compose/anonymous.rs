@@ -4,14 +4,14 @@
 
 use std::{collections::HashMap, slice};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use kontiki_api::{
     object::meta,
     resources::{PERSISTENT_VOLUME_CLAIMS, PODS},
 };
 use kontiki_compose::{
     Plan, SERVICE_LABEL, Service,
-    anonymous::{self, ATTACHED, CLAIM_LABEL, DETACHED, Handover, STORAGE_REQUIRED, Storage},
+    anonymous::{self, ATTACHED, CLAIM_LABEL, DETACHED, Handover, IMAGE_VOLUMES_CONDITION, STORAGE_REQUIRED, Storage},
     object_name,
 };
 use kontiki_proto::api::PatchType;
@@ -107,7 +107,10 @@ impl<'a> AnonymousVolumes<'a> {
             let handover = match live.map(|live| (live, Handover::of(&live.value))) {
                 None => Handover::default(),
                 Some((_, Some(handover))) => handover,
-                Some((live, None)) if keeps_its_pods(stack, service, live).await? => continue,
+                Some((live, None)) if keeps_its_pods(stack, service, live).await? => {
+                    warn_of_transient_volumes(service, &pods(stack).await?);
+                    continue;
+                }
                 Some((live, None)) => plan_handover(service, live, &pods(stack).await?)?,
             };
             let claim = claims.iter().find(|claim| is_attached(claim) && belongs_to(claim, service));
@@ -191,39 +194,71 @@ async fn keeps_its_pods(stack: &Stack, service: &Service, live: &Object) -> Resu
     Ok(stored.iter().all(|stored| stored.value["spec"]["template"] == live.value["spec"]["template"]))
 }
 
+/// Whether a pod of 0.3.0 has anonymous volumes. `None` if its node does not report it, because it runs 0.3.0 too.
+fn has_volumes(pod: &Object, service: &Service) -> Option<bool> {
+    if !service.anonymous_volumes.is_empty() {
+        return Some(true);
+    }
+    let conditions = items(&pod.value["status"]["conditions"]);
+    let condition = conditions.iter().find(|condition| condition["type"] == IMAGE_VOLUMES_CONDITION)?;
+    Some(condition["status"] == "True")
+}
+
+fn is_on_embedded_runtime(pod: &Object) -> bool {
+    text(&container_status(pod)["containerID"]).starts_with(EMBEDDED_RUNTIME)
+}
+
+fn is_running(pod: &Object) -> bool {
+    pod.value["status"]["phase"] == "Running"
+}
+
+fn node_of(pod: &Object) -> &str {
+    text(&pod.value["spec"]["nodeName"])
+}
+
+/// A CRI runtime gives each container new image volumes, and only a pod with the annotation avoids that.
+fn warn_of_transient_volumes(service: &Service, pods: &[Object]) {
+    let mut pods = pods.iter().filter(|pod| belongs_to(pod, service) && is_running(pod));
+    if pods.any(|pod| !is_on_embedded_runtime(pod) && has_volumes(pod, service) == Some(true)) {
+        stack::warn(format!(
+            "services.{}: its container dates from Kontiki 0.3.0 and loses its anonymous volumes when it restarts; save them with \
+             `kontiki cp`, delete its workload, and run `up` again",
+            service.name
+        ));
+    }
+}
+
 /// Selects the pods of a workload of 0.3.0 whose data the service takes over. Fails if a running one's would be lost.
 fn plan_handover(service: &Service, live: &Object, pods: &[Object]) -> Result<Handover> {
-    let is_running = |pod: &Object| pod.value["status"]["phase"] == "Running";
-    let has_data = |pod: &&Object| {
+    let may_have_data = |pod: &&Object| {
         belongs_to(pod, service)
             && container_status(pod)["containerID"].is_string()
             && (is_running(pod) || live.resource.kind == "Job")
+            && has_volumes(pod, service) != Some(false)
     };
-    let mut pods: Vec<&Object> = pods.iter().filter(has_data).collect();
+    let mut pods: Vec<&Object> = pods.iter().filter(may_have_data).collect();
+    // A claim is on one node.
+    let node = pods.first().map(|pod| node_of(pod)).filter(|_| service.claim_obstacle.is_none());
+    let is_elsewhere = |pod: &Object| node.is_some_and(|node| node_of(pod) != node);
     // Under a read-only root file system, 0.3.0 made an `emptyDir` of an anonymous volume.
     let is_on_disk = |volume: &Value| volume["emptyDir"].is_object() && volume["emptyDir"]["medium"] != "Memory";
-    let is_stranded = |pod: &&Object| {
-        !text(&container_status(pod)["containerID"]).starts_with(EMBEDDED_RUNTIME)
-            || items(&pod.value["spec"]["volumes"]).iter().any(is_on_disk)
+    let is_stranded = |pod: &Object| {
+        is_elsewhere(pod) || !is_on_embedded_runtime(pod) || items(&pod.value["spec"]["volumes"]).iter().any(is_on_disk)
     };
-    ensure!(
-        !pods.iter().filter(|pod| is_running(pod)).any(is_stranded),
-        "services.{}: its container dates from Kontiki 0.3.0 and cannot hand over its anonymous volumes, if it has any; save what \
-         you need with `kontiki cp`, run `kontiki delete {} -n {}`, and try again",
-        service.name,
-        live.reference(),
-        live.namespace()
-    );
-    let node_of = |pod: &Object| text(&pod.value["spec"]["nodeName"]).to_owned();
-    let node = pods.first().map(|pod| node_of(pod)).filter(|_| service.claim_obstacle.is_none());
-    if let Some(node) = &node
-        && pods.iter().any(|pod| node_of(pod) != *node)
-    {
-        stack::warn(format!(
-            "services.{}: only the replicas on {node} keep their anonymous volumes, if they have any",
-            service.name
-        ));
-        pods.retain(|pod| node_of(pod) == *node);
+    if let Some(pod) = pods.iter().find(|pod| is_running(pod) && is_stranded(pod)) {
+        let (problem, alternative) = match has_volumes(pod, service) {
+            Some(_) => ("cannot hand over its anonymous volumes", String::new()),
+            None => ("may have anonymous volumes that it cannot hand over", format!("upgrade the node {}, or ", node_of(pod))),
+        };
+        bail!(
+            "services.{}: {} dates from Kontiki 0.3.0 and {problem}; {alternative}save what you need with `kontiki cp`, run \
+             `kontiki delete {} -n {}`, and try again",
+            service.name,
+            pod.reference(),
+            live.reference(),
+            live.namespace()
+        );
     }
-    Ok(Handover { predecessors: pods.iter().map(|pod| pod.uid().to_owned()).collect(), node })
+    pods.retain(|pod| !is_elsewhere(pod));
+    Ok(Handover { predecessors: pods.iter().map(|pod| pod.uid().to_owned()).collect(), node: node.map(str::to_owned) })
 }
