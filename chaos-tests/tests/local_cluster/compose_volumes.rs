@@ -108,6 +108,20 @@ fn replicas_and_jobs_keep_their_own_data(host: &Host) -> Result<()> {
     let runs = run(host, "logs -n shop job/task")?;
     ensure!(runs == "run\nrun\n", "{runs:?}");
 
+    // The rolling update has given the first replica's data to the newer pod, which a ReplicaSet would remove first.
+    let single = pair.replace("scale: 2", "scale: 1");
+    host.write("compose.yaml", PROJECT.replace("services:", &format!("services:\n{task}\n{single}")))?;
+    let owner = |level: u32| {
+        up(host, level)?;
+        let pod = wait("one replica is left", || {
+            let names = run(host, "get pods -n shop -l compose.kontiki.io/service=pair -o jsonpath={.items[*].metadata.name}")?;
+            ensure!(!names.contains(' '), "{names}");
+            Ok(names)
+        })?;
+        exec(host, &pod, "cat /data/inner/owner")
+    };
+    ensure!(owner(3)? == owner(4)?, "an update gave the only replica other data");
+
     run(host, "compose down --volumes")?;
     let claims = run(host, "get pvc -n shop -o name")?;
     ensure!(claims.is_empty(), "{claims}");

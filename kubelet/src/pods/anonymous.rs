@@ -4,7 +4,9 @@ use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, VolumeMount};
-use kontiki_client::events::EventType;
+use kontiki_api::resources::PODS;
+use kontiki_client::{Patch, events::EventType};
+use serde_json::{Value, json};
 
 use super::{
     Pods,
@@ -21,9 +23,11 @@ use crate::{
     },
     images::tree,
     runtime::ContainerState,
+    static_pods::annotation,
     volumes::{self, VolumePaths},
 };
 
+const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// Mean interval between checks while a terminating pod holds the slot. The wait ends with that pod's grace period.
 const SLOT_POLL: Duration = Duration::from_millis(250);
 /// Interval at which unused retained layers are removed.
@@ -108,6 +112,7 @@ impl Worker {
         let (slot, predecessors) = match claim {
             Some(claim) => {
                 let slot = self.slot(pod, &claim.claim_name, &request.predecessors).await?;
+                self.rank_for_deletion(pod, slot).await?;
                 (slot, request.predecessors.get(slot..=slot).unwrap_or_default())
             }
             None => (0, request.predecessors.as_slice()),
@@ -156,6 +161,19 @@ impl Worker {
             drop(lock);
             tokio::time::sleep(SLOT_POLL.mul_f64(rand::random_range(0.75..1.25))).await;
         }
+    }
+
+    /// Makes the ReplicaSet remove the replica with the highest slot first, so that a service that shrinks keeps its first data.
+    async fn rank_for_deletion(&self, pod: &Pod, slot: usize) -> Result<()> {
+        if slot == 0 || annotation(pod, DELETION_COST).is_some() {
+            return Ok(());
+        }
+        // A node may change a pod's annotations only with its status.
+        let patch =
+            Patch::Merge(json!({"metadata": {"uid": model::uid(pod), "annotations": {DELETION_COST: format!("-{slot}")}}}));
+        let patched =
+            self.options.client.patch::<Value>(PODS, model::namespace(pod), model::name(pod), Some("status"), patch).await;
+        patched.map(drop).context("record the replica's number")
     }
 
     async fn holder(&self, uid: &str) -> Result<Holder> {
