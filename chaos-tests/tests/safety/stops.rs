@@ -9,10 +9,13 @@ use serde_json::{Value, json};
 use super::{apply, contains, object, run};
 use crate::wait;
 
-pub const TESTS: &[(&str, Test)] = &[("containers_save_their_state_and_run_again", |host| {
-    run(host, "up --servers 2 --agents 0")?;
-    all_stops(host)
-})];
+pub const TESTS: &[(&str, Test)] = &[
+    ("containers_save_their_state_and_run_again", |host| {
+        run(host, "up --servers 2 --agents 0")?;
+        all_stops(host)
+    }),
+    ("abandoned_stop_restarts_the_drained_container", abandoned_stop),
+];
 
 const IMAGE: &str = "saves:1";
 const NODE: &str = "server-1";
@@ -104,4 +107,24 @@ fn all_stops(host: &Host) -> Result<()> {
     wait("the pod starts", || expect_log(host, "deaf", "started\n"))?;
     run(host, "node pause server-1")?;
     contains(&progress(host, "down --keep-data --stop-timeout 1s")?, "container main of default/deaf did not exit")
+}
+
+fn abandoned_stop(host: &Host) -> Result<()> {
+    run(host, "up --servers 1 --agents 0")?;
+    host.write("saves.tar", TinyImage::new(&json!({ "Env": ["PATH=/bin"], "StopSignal": "SIGUSR1" }))?.docker_archive(IMAGE)?)?;
+    run(host, "image import saves.tar")?;
+    let mut server = pod("server", "Always", SERVER);
+    // The first run of the hook does not end.
+    let hook = "[ -e /drained ] || { : >/drained; echo hook >>/log/server; exec sleep 1d; }";
+    server["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"] = json!(["sh", "-c", hook]);
+    wait("the pod is accepted", || apply(host, std::slice::from_ref(&server)))?;
+    wait("the pod starts", || expect_log(host, "server", "started\n"))?;
+
+    let mut down = host.command(&["down", "--keep-data"]).spawn()?;
+    let has_begun = wait("the hook runs", || expect_log(host, "server", "started\nhook\n"));
+    down.kill()?;
+    down.wait()?;
+    has_begun?;
+    run(host, "up")?;
+    wait("the container is stopped and runs again", || expect_log(host, "server", &format!("{ONE_RUN}started\n")))
 }

@@ -152,6 +152,8 @@ pub struct WorkerState {
     pub group_limits: Option<Resources>,
     /// The error from the last attempt to actuate a resize.
     pub resize_error: Option<String>,
+    /// IDs of the containers that an abandoned shutdown has left running. The kubelet exits then, so they are read only once.
+    pub half_stopped: Option<BTreeSet<String>>,
     /// Whether the container of a Compose pod from 0.3.0 has a volume that only its image declares. `None` for other pods.
     pub has_image_volumes: Option<bool>,
 }

@@ -321,6 +321,12 @@ fn keep(
                 plan.actions.push(stop(newest, grace(pod), message, true));
                 return;
             }
+            if memory.half_stopped.as_ref().is_some_and(|ids| ids.contains(&newest.id)) {
+                let will_restart = survives_probes(pod, spec);
+                let message = words("was being stopped by a shutdown", will_restart);
+                plan.actions.push(stop(newest, grace(pod), message, will_restart));
+                return;
+            }
             let found = verdicts(memory, newest);
             let failed = match (found.live, found.started) {
                 (Some(false), _) => Some(("liveness", &spec.liveness_probe)),

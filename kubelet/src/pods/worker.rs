@@ -35,6 +35,7 @@ use crate::{
     node::own::OwnNode,
     probes::Kind,
     runtime::RuntimeError,
+    shutdown::interrupted,
     volumes::{
         Tokens,
         objects::{Objects, Subscriber},
@@ -164,7 +165,11 @@ impl Worker {
             self.probers.lock().clear();
             return (Pod::clone(&desired.pod), observed, Plan::default());
         }
-        crate::shutdown::interrupted::apply(&self.options.root, &desired.pod, &mut observed);
+        interrupted::apply(&self.options.root, &desired.pod, &mut observed);
+        self.memory
+            .lock()
+            .half_stopped
+            .get_or_insert_with(|| interrupted::still_running(&self.options.root, &desired.pod, &observed));
         let pod = self.allocate(&desired.pod, &observed);
         let now = Timestamp::now();
         self.collect_probe_results();

@@ -1,8 +1,10 @@
-//! Records the containers that a shutdown stops before they have finished their work.
+//! Records the containers that a shutdown begins to stop.
 //!
-//! Many programs exit with code 0 on their stop signal. Without the record, the kubelet would report such a Job as succeeded.
+//! Many programs exit with code 0 on their stop signal. Without the record, the kubelet would report such a Job as succeeded. And
+//! if the shutdown is abandoned, a container that its `preStop` hook has drained would stay out of service.
 
 use std::{
+    collections::BTreeSet,
     io,
     path::{Path, PathBuf},
 };
@@ -37,20 +39,24 @@ fn runs_to_completion(pod: &Pod, name: &str) -> bool {
 
 /// Durably records a running container as interrupted. Must precede its `preStop` hook and its stop signal.
 pub(super) fn record(kubelet_root: &Path, pod: &Pod, container: &Container) -> io::Result<()> {
-    if !runs_to_completion(pod, &container.name) {
-        return Ok(());
-    }
     disk::replace(&file(kubelet_root, pod, container), &container.id)
+}
+
+fn is_recorded(kubelet_root: &Path, pod: &Pod, container: &Container) -> bool {
+    disk::read::<String>(&file(kubelet_root, pod, container)).is_ok_and(|id| id.as_ref() == Some(&container.id))
+}
+
+/// The IDs of the containers that an abandoned shutdown has left running.
+pub fn still_running(kubelet_root: &Path, pod: &Pod, observed: &Observed) -> BTreeSet<String> {
+    let running = observed.containers.iter().filter(|container| container.state == ContainerState::Running);
+    running.filter(|container| is_recorded(kubelet_root, pod, container)).map(|container| container.id.clone()).collect()
 }
 
 /// Turns the successful exit of each interrupted container into a failure, to which the restart policy then applies.
 pub fn apply(kubelet_root: &Path, pod: &Pod, observed: &mut Observed) {
     for container in &mut observed.containers {
         let has_succeeded = container.state == ContainerState::Exited && container.exit_code == 0;
-        if has_succeeded
-            && runs_to_completion(pod, &container.name)
-            && disk::read::<String>(&file(kubelet_root, pod, container)).is_ok_and(|id| id.as_ref() == Some(&container.id))
-        {
+        if has_succeeded && runs_to_completion(pod, &container.name) && is_recorded(kubelet_root, pod, container) {
             container.exit_code = EXIT_CODE;
             container.reason = REASON.to_owned();
             container.message = MESSAGE.to_owned();
