@@ -95,6 +95,7 @@ pub fn missing_data(host: &Host) -> Result<()> {
     kubectl.run(&["create", "configmap", "ledger"])?;
     server.stop(Signal::SIGKILL)?;
     let kubeconfig = fs::read(server.kubeconfig())?;
+    server.fails(&format!("{START} --data-dir /var/lib/mistyped"), "/var/lib/mistyped holds none of its data")?;
     server.shell(HIDE_DATA)?;
     server.fails(START, REFUSAL)?;
     server.fails(&format!("{START} --write-kubeconfig /var/lib/kontiki/config"), REFUSAL)?;

@@ -52,7 +52,10 @@ pub fn refused_joins(host: &Host) -> Result<()> {
     }
     ensure!(!newcomer.data("server/pki").exists() && !newcomer.data("agent/pki").exists(), "a rejected machine received keys");
     server.fails("server --cluster-init", "another kontiki process is using /var/lib/kontiki/server")?;
-    server.fails("server --cluster-init --data-dir /run/other", "cannot listen on:\n  - 0.0.0.0:6443 (API)")?;
+    server.fails(
+        "server --cluster-init --data-dir /run/other --write-kubeconfig /run/other.kubeconfig",
+        "cannot listen on:\n  - 0.0.0.0:6443 (API)",
+    )?;
 
     // A firewall keeps the leader from reaching the new member.
     newcomer.shell("iptables -A INPUT -p tcp --dport 2380 -j REJECT")?;

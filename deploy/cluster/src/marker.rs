@@ -5,15 +5,13 @@
 //! writable or the data directory is temporary.
 
 use std::{
-    fs,
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Result, bail};
 use kontiki_host::files::{PUBLIC, remove_if_exists, write_atomically};
-use kontiki_node::DATA_DIR;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use crate::operator;
@@ -30,7 +28,7 @@ pub struct Marker {
     directories: Vec<PathBuf>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize)]
 struct Contents {
     data_dir: PathBuf,
     /// The admin kubeconfig that the server writes.
@@ -45,6 +43,12 @@ impl Marker {
         let mut temporary = TEMPORARY_DIRECTORIES.map(PathBuf::from).into_iter().chain(configured);
         let is_temporary = temporary.any(|directory| data_dir.starts_with(directory));
         Self::in_directory(Path::new(DIRECTORY), data_dir, kubeconfig, is_temporary)
+    }
+
+    /// The marker of a data directory that is deleted together with its kubeconfig, which leaves the machine unchanged.
+    #[must_use]
+    pub fn temporary(data_dir: &Path, kubeconfig: &Path) -> Self {
+        Self::in_directory(Path::new(DIRECTORY), data_dir, Some(kubeconfig), true)
     }
 
     fn in_directory(directory: &Path, data_dir: &Path, kubeconfig: Option<&Path>, is_temporary: bool) -> Self {
@@ -96,26 +100,17 @@ impl Marker {
         )
     }
 
-    /// The admin kubeconfig, if it may be from this data directory. It is the only trace of a version that writes no marker.
+    /// The admin kubeconfig that a new cluster would overwrite. It reveals a mistyped or forgotten `--data-dir`, and is the only
+    /// trace of a version that writes no marker.
     fn former_kubeconfig(&self) -> Option<&Path> {
-        let path = self.contents.kubeconfig.as_deref().filter(|path| operator::is_admin_kubeconfig(path))?;
-        // Naming another directory is deliberate, whereas the default may result from a forgotten `--data-dir`.
-        let is_default = self.contents.data_dir == Path::new(DATA_DIR);
-        let is_unrelated = self.is_temporary || (!is_default && self.is_kubeconfig_of_another_directory());
-        (!is_unrelated).then_some(path)
-    }
-
-    fn is_kubeconfig_of_another_directory(&self) -> bool {
-        let entries = self.directories.iter().filter_map(|directory| fs::read_dir(directory).ok()).flatten().flatten();
-        entries
-            .filter(|entry| entry.file_name().as_bytes().starts_with(PREFIX.as_bytes()))
-            .filter_map(|entry| serde_json::from_slice::<Contents>(&fs::read(entry.path()).ok()?).ok())
-            .any(|other| other.kubeconfig == self.contents.kubeconfig && other.data_dir != self.contents.data_dir)
+        self.contents.kubeconfig.as_deref().filter(|path| !self.is_temporary && operator::is_admin_kubeconfig(path))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     const ADMIN_KUBECONFIG: &str = "{clusters: [{name: kontiki}], users: [{name: kubernetes-admin}]}";
@@ -147,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn admin_kubeconfig_counts_unless_the_data_directory_is_clearly_another_one() {
+    fn admin_kubeconfig_counts_unless_the_data_directory_is_temporary() {
         let etc = tempfile::tempdir().unwrap();
         let kubeconfig = etc.path().join("admin.kubeconfig");
         let marker =
@@ -158,7 +153,6 @@ mod tests {
         assert!(marker("/data", false).check_can_create().is_err());
         marker("/tmp/fresh", true).check_can_create().unwrap();
         marker("/data", false).save().unwrap();
-        marker("/fresh", false).check_can_create().unwrap();
-        assert!(marker(DATA_DIR, false).check_can_create().is_err());
+        assert!(marker("/dtaa", false).check_can_create().is_err());
     }
 }
