@@ -145,6 +145,9 @@ async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
         return Err(Status::bad_request(format!("pod {} does not have a host assigned", meta::name(pod))));
     }
     let node = fetch(server, &NODES, "", node).await?;
+    if meta::is_deleting(&node) {
+        return Err(Status::bad_request(format!("node {} is being deleted", meta::name(&node))));
+    }
     let without = || {
         let known = node.at("/status/addresses").and_then(Value::as_array).into_iter().flatten();
         let known: Vec<String> = known.map(|one| format!("{{{} {}}}", text(one, "/type"), text(one, "/address"))).collect();
@@ -155,8 +158,12 @@ async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
 }
 
 /// Returns the address and port of a node's kubelet. `types` lists the acceptable address types in order of preference.
+/// A Node that is being deleted has none, because its machine is no longer trusted.
 #[must_use]
 pub fn address_of(node: &Value, types: &[String]) -> Option<(String, u16)> {
+    if meta::is_deleting(node) {
+        return None;
+    }
     let addresses = node.at("/status/addresses")?.as_array()?;
     let address = types.iter().find_map(|wanted| addresses.iter().find(|address| text(address, "/type") == wanted))?;
     let port = node.at("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);

@@ -17,6 +17,7 @@ use crate::{
 };
 
 const FULL: &str = "database space exceeded";
+const BOUND: &str = r#"{"spec":{"nodeName":"agent"}}"#;
 const FINALIZER: &str = r#"{"metadata":{"finalizers":["example.com/inventory"]}}"#;
 
 pub fn withdrawal(host: &Host) -> Result<()> {
@@ -29,6 +30,9 @@ pub fn withdrawal(host: &Host) -> Result<()> {
     let token = server.kontiki("token create")?;
     admin.run(&["create", "rolebinding", "carol", "--clusterrole=edit", "--user=carol"])?;
     admin.run(&["create", "serviceaccount", "robot"])?;
+    wait("a pod is bound", || {
+        admin.run(&["run", "bound", "--image=absent:1", "--image-pull-policy=Never", "--overrides", BOUND])
+    })?;
     for object in ["node/agent", "serviceaccount/robot"] {
         admin.run(&["patch", object, "-p", FINALIZER])?;
     }
@@ -47,6 +51,7 @@ pub fn withdrawal(host: &Host) -> Result<()> {
     server.kontiki(&format!("token delete {}", token.trim()))?;
     server.kontiki("delete node agent --wait=false")?;
     wait("the node's certificate is refused", || contains(&as_node()?, "401"))?;
+    fails(admin.run(&["logs", "bound"]), "node agent is being deleted")?;
     fails(carol.run(&["create", "configmap", "small"]), FULL)?;
     admin.run(&["delete", "rolebinding", "carol"])?;
     server.kontiki("kubeconfig revoke carol")?;
@@ -60,6 +65,7 @@ pub fn withdrawal(host: &Host) -> Result<()> {
     agent.stop(Signal::SIGTERM)?;
     agent.start(&format!("agent --join {} --token {}", server.url(), token.trim()))?;
     wait("the agent is refused", || contains(&agent.log(), "is still being deleted"))?;
+    admin.run(&["delete", "pod", "bound", "--force", "--ignore-not-found"])?;
     admin.run(&["patch", "node/agent", "-p", r#"{"metadata":{"finalizers":null}}"#])?;
     wait_healthy(&server, 1, 1)
 }

@@ -220,7 +220,7 @@ fn conflicts_of(node: &Node) -> BTreeMap<(u16, String), String> {
 fn served_by(node: &Node) -> Option<BTreeSet<(u16, String)>> {
     let annotation = |name: &str| node.metadata.annotations.get(name).map(String::as_str);
     let ports = annotation(PORTS_ANNOTATION)?.split(',').filter_map(|port| port.parse().ok());
-    node.condition("Ready").filter(|ready| ready.status == "True")?;
+    node.condition("Ready").filter(|ready| ready.status == "True" && !node.metadata.is_deleted())?;
     let address = annotation(ADDRESS_ANNOTATION).or_else(|| node.address("ExternalIP")).or_else(|| node.address("InternalIP"))?;
     // One node's invalid address would fail every status write.
     let is_valid = address.parse::<IpAddr>().is_ok() || names::dns_subdomain(address).is_empty();

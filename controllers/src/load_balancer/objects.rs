@@ -171,7 +171,7 @@ impl From<NodeFields> for Node {
         let of_type = |kind: &'static str| status.addresses.iter().filter(move |entry| entry.r#type == kind);
         let all = || of_type("ExternalIP").chain(of_type("InternalIP")).flat_map(|entry| entry.address.parse());
         Self {
-            is_ready: is_true("Ready") && !is_true(failover::CONDITION),
+            is_ready: is_true("Ready") && !is_true(failover::CONDITION) && !metadata.is_deleted(),
             is_excluded: metadata.labels.contains_key(EXCLUDE_LABEL),
             addresses: all().find(IpAddr::is_ipv4).into_iter().chain(all().find(IpAddr::is_ipv6)).collect(),
             conflicts: serde_json::from_str(metadata.annotation(CONFLICTS_ANNOTATION)).unwrap_or_default(),
