@@ -108,7 +108,12 @@ impl Annotations {
         match name {
             "use-regex" => self.use_regex = flag()?,
             "ssl-redirect" => self.ssl_redirect = flag()?,
-            "force-ssl-redirect" => self.force_ssl_redirect = flag()?,
+            "force-ssl-redirect" => self.force_ssl_redirect |= flag()?,
+            // The proxy terminates TLS instead, but the backend was never meant to be reached without it.
+            "ssl-passthrough" => {
+                self.force_ssl_redirect |= lowercase == "true";
+                return Ok(false);
+            }
             "canary" => self.is_canary = flag()?,
             "rewrite-target" if value.is_empty() => {}
             "rewrite-target" => self.rewrite_target = Some(template(value).ok_or("a path, with no variables but $1 to $9")?),

@@ -27,10 +27,10 @@ const STRICT_DOMAINS: [&str; 9] = [
 /// The prefix that several controllers accept.
 const SHARED_DOMAIN: &str = "ingress.kubernetes.io";
 /// The prefixes, with their subdomains, of annotations that restrict access only if their name has one of [`RESTRICTING_WORDS`].
-const OTHER_DOMAINS: [&str; 6] =
-    [SHARED_DOMAIN, "nginx.org", "nginx.com", "apisix.apache.org", "ingress.cilium.io", "ingress.pomerium.io"];
-const RESTRICTING_WORDS: &str =
-    "allow auth blacklist blocklist cidrs deny jwt passthrough plugin policies policy security snippet waf whitelist";
+const OTHER_DOMAINS: [&str; 7] =
+    [SHARED_DOMAIN, "nginx.org", "nginx.com", "f5.com", "apisix.apache.org", "ingress.cilium.io", "ingress.pomerium.io"];
+const RESTRICTING_WORDS: &str = "allow auth blacklist blocklist cidrs conditions deny jwt limit-req passthrough plugin policies policy private protect \
+    security snippet waf whitelist";
 
 /// Names that affect neither who may send a request nor the use of TLS. A final `*` matches any suffix.
 const HARMLESS_NAMES: &str = "\
@@ -43,7 +43,10 @@ const HARMLESS_NAMES: &str = "\
     response-timeout retries retry-on router.observability.* router.priority router.rulesyntax service-upstream \
     service.nativelb service.nodeportlb service.passhostheader service.sticky* session-cookie-* ssl-redirect-code \
     ssl-redirect-port standalone-backend strip-path tags timeout* tls-cert-namespace tls-maximum-protocol-version \
-    upstream-policy upstream-protocol.* websocket-routes write-timeout";
+    upstream-policy upstream-protocol.* websocket-routes write-timeout disable_cookies hsts-*";
+/// What GKE's controller records on an Ingress, under [`SHARED_DOMAIN`].
+const STATUS_NAMES: &str =
+    "backends forwarding-rule https-forwarding-rule https-target-proxy ssl-cert static-ip target-proxy url-map";
 
 /// What an annotation demands of the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,14 +73,20 @@ pub fn classify(key: &str, value: &str) -> Option<Demand> {
     // Early versions of Kong and Traefik have keys without a slash, such as `plugins.konghq.com`.
     let (domain, name) = key.split_once('/').unwrap_or((&key, &key));
     let is_within = |parent: &&str| domain.strip_suffix(*parent).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+    if domain == SHARED_DOMAIN && STATUS_NAMES.split(' ').any(|status| status == name) {
+        return None;
+    }
     if domain == SHARED_DOMAIN || STRICT_DOMAINS.iter().any(is_within) || key.starts_with("traefik.frontend.") {
         return Some(classify_name(name, &value));
     }
     if key.starts_with(NGINX_PREFIX) || !OTHER_DOMAINS.iter().any(is_within) {
         return None;
     }
-    let may_restrict = !name.contains("cors") && RESTRICTING_WORDS.split(' ').any(|word| name.contains(word));
+    let is_harmless = name.contains("cors") || name.contains("websocket");
+    let is_internal = name == "scheme" && value == "internal";
+    let may_restrict = is_internal || !is_harmless && RESTRICTING_WORDS.split(' ').any(|word| name.contains(word));
     match classify_name(name, &value) {
+        _ if name == "listen-ports" && value.contains("\"https\"") && !value.contains("\"http\"") => Some(Demand::Https),
         Demand::Https => Some(Demand::Https),
         _ if may_restrict && !is_off(&value) => Some(Demand::Unsupported),
         _ => None,
@@ -119,7 +128,7 @@ fn classify_name(name: &str, value: &str) -> Demand {
         "server-ssl" | "secure-backends" if value == "true" => Demand::BackendProtocol(Protocol::Http1Tls),
         "server-ssl" | "secure-backends" | "ssl-passthrough" | "hsts" if is_off(value) => Demand::Nothing,
         "tls-minimum-protocol-version" if matches!(value, "1.1" | "1.2") => Demand::Nothing,
-        "router.pathmatcher" if value == "pathprefix" => Demand::Nothing,
+        "router.pathmatcher" | "rule-type" if value == "pathprefix" => Demand::Nothing,
         // Any other target may confine clients to a part of the backend.
         "rewrite-target" | "path" if value == "/" => Demand::Nothing,
         _ => Demand::Unsupported,

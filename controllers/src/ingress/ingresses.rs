@@ -52,8 +52,10 @@ fn hold_ports(view: &View<'_>, plan: &mut Plan, has_tls: bool) {
     let ports: Vec<_> = plan.shard.listeners.iter().map(|listener| Claim::Port(listener.port)).collect();
     let acquired = plan.acquire(view, &ports, None);
     plan.check(acquired);
-    if has_tls {
-        plan.keep(view, &Claim::Port(HTTPS_PORT), None);
+    // The port must be free for the routes when their certificate is issued.
+    if has_tls && !ports.is_empty() {
+        let acquired = plan.acquire(view, &[Claim::Port(HTTPS_PORT)], None);
+        plan.check(acquired);
     }
 }
 
@@ -93,11 +95,14 @@ struct Compiler<'a> {
 
 impl Compiler<'_> {
     fn run(mut self, spec: &Ingress) -> Result<(), Problem> {
+        let host = |name: &String| patterns::host(name, Host::OneLabel);
         // As an ordinary Ingress, it could receive all of the host's requests.
         if self.annotations.is_canary {
+            let of_rules = spec.rules.iter().map(|rule| Claim::of_route(HTTP_PORT, &host(&rule.host)));
+            let of_tls = spec.tls.iter().flat_map(|tls| &tls.hosts).map(|name| Claim::of_certificate(HTTPS_PORT, &host(name)));
+            of_rules.chain(of_tls).for_each(|claim| self.plan.keep(self.view, &claim, None));
             return Err(("UnsupportedAnnotation", "a canary Ingress is not served; use the weights of an HTTPRoute".to_owned()));
         }
-        let host = |name: &String| patterns::host(name, Host::OneLabel);
         self.plan.warnings.extend(self.annotations.warnings.drain(..));
         self.plan.shard.listeners.push(Listener { port: HTTP_PORT, tls: false });
         let mut hosts: BTreeSet<_> = spec.rules.iter().map(|rule| host(&rule.host)).collect();

@@ -44,6 +44,11 @@ fn unsupported_restrictions_refuse_all_requests_with_an_event() {
         "plugins.konghq.com=key-auth",
         "nginx.org/basic-auth-secret=users",
         "alb.ingress.kubernetes.io/inbound-cidrs=192.0.2.0/24",
+        "alb.ingress.kubernetes.io/scheme=internal",
+        r#"alb.ingress.kubernetes.io/conditions.web=[{"field":"source-ip"}]"#,
+        "appgw.ingress.kubernetes.io/use-private-ip=true",
+        "appprotect.f5.com/app-protect-enable=True",
+        "nginx.org/limit-req-rate=1r/s",
     ] {
         let table = table(annotations);
         table.check(&["80 h / -> 403", "443 h / -> 403"]);
@@ -61,6 +66,7 @@ fn demand_for_tls_redirects_all_but_the_acme_path() {
         "haproxy.org/ssl-redirect=true",
         "konghq.com/protocols=https",
         "nginx.org/redirect-to-https=True",
+        r#"alb.ingress.kubernetes.io/listen-ports=[{"HTTPS":443}]"#,
     ] {
         let table = table(annotations);
         table.check(&["80 h / -> 308", "443 h / -> one", "80 h /.well-known/acme-challenge/x -> two"]);
@@ -69,6 +75,11 @@ fn demand_for_tls_redirects_all_but_the_acme_path() {
         without_certificate.check(&["80 h / -> 308"]);
         assert_eq!(without_certificate.warnings("web"), "MissingCertificate");
     }
+}
+
+#[test]
+fn passthrough_of_ingress_nginx_serves_no_plain_http() {
+    table("nginx.ingress.kubernetes.io/ssl-passthrough=true").check(&["80 h / -> 308", "443 h / -> one"]);
 }
 
 #[test]
@@ -91,6 +102,13 @@ fn harmless_and_unrelated_annotations_leave_the_routes_open() {
         "konghq.com/strip-path=false",
         "konghq.com/plugins=",
         "alb.ingress.kubernetes.io/target-type=ip",
+        "alb.ingress.kubernetes.io/scheme=internet-facing",
+        r#"alb.ingress.kubernetes.io/listen-ports=[{"HTTP":80},{"HTTPS":443}]"#,
+        "ingress.kubernetes.io/url-map=k8s2-um-web",
+        "ingress.kubernetes.io/hsts-max-age=300",
+        "traefik.ingress.kubernetes.io/rule-type=PathPrefix",
+        "haproxy.router.openshift.io/disable_cookies=true",
+        "ingress.pomerium.io/allow_websockets=true",
         "cert-manager.io/cluster-issuer=acme",
         "nothaproxy.org/auth=x",
     ] {

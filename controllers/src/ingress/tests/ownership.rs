@@ -209,3 +209,23 @@ fn upgrade_keeps_what_was_served_and_adds_nothing() {
         cluster.check(&["80 h.w /a/b -> a"]);
     }
 }
+
+#[test]
+fn canary_annotation_does_not_release_a_host() {
+    let mut cluster = cluster([site("a/web", "shop.w", "/"), site("b/web", "shop.w", "/")]);
+    cluster.apply(with(
+        site("a/web", "shop.w", "/"),
+        "metadata.annotations",
+        json!({"nginx.ingress.kubernetes.io/canary": "true"}),
+    ));
+    assert!(cluster.forwarder(80, "shop.w", "/").is_none());
+    cluster.apply(site("a/web", "shop.w", "/"));
+    cluster.check(&["80 shop.w / -> a"]);
+}
+
+#[test]
+fn ingress_holds_the_https_port_before_its_certificate_exists() {
+    let pending = with(site("a/web", "shop.w", "/"), "spec.tls", json!([{"hosts": ["shop.w"], "secretName": "pending"}]));
+    let cluster = cluster([pending]);
+    assert!(cluster.shards[&key("Ingress", "a", "web")].ports().contains(&443));
+}
