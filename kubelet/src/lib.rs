@@ -38,6 +38,7 @@ pub mod static_pods;
 #[cfg(test)]
 mod testing;
 mod topology_manager;
+pub mod user_namespace;
 pub mod volumes;
 pub mod walk;
 

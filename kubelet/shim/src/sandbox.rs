@@ -22,9 +22,13 @@ use crate::{pause, users};
 /// The shim's `oom_score_adj`, so that the OOM killer picks containers first.
 const OOM_SCORE: &str = "-998";
 
-/// Sysctls that allow unprivileged low ports and ping in a pod's network namespace, as in other runtimes.
-const UNPRIVILEGED_SYSCTLS: [(&str, &str); 2] =
-    [("net.ipv4.ip_unprivileged_port_start", "0"), ("net.ipv4.ping_group_range", "0 2147483647")];
+/// Sysctls that allow unprivileged low ports and ping in a pod's network namespace, as in other runtimes. In a user namespace the
+/// kernel rejects a range with unmapped groups, so the smaller one stays.
+const UNPRIVILEGED_SYSCTLS: [(&str, &str); 3] = [
+    ("net.ipv4.ip_unprivileged_port_start", "0"),
+    ("net.ipv4.ping_group_range", "0 65535"),
+    ("net.ipv4.ping_group_range", "0 2147483647"),
+];
 
 /// Leaves the kubelet's session and enters the pod's namespaces. Returns the pause process if the containers share a PID
 /// namespace.

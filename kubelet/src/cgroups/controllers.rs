@@ -6,7 +6,8 @@ use std::fs;
 
 use super::{Hierarchies, table::Version};
 
-const REQUIRED: [&str; 3] = ["cpu", "memory", "pids"];
+/// The controllers that enforce pods' limits.
+pub const REQUIRED: [&str; 3] = ["cpu", "memory", "pids"];
 
 /// A required cgroup controller that is not available.
 #[derive(Debug)]
@@ -21,15 +22,16 @@ impl Hierarchies {
     /// The required controllers that are not mounted (v1), or not available in the root cgroup (v2).
     #[must_use]
     pub fn missing_controllers(&self) -> Vec<MissingController> {
-        let is_available = |name: &str| {
-            self.mount_point(name).is_some_and(|root| {
-                self.version() == Version::V1
-                    || fs::read_to_string(root.join("cgroup.controllers"))
-                        .is_ok_and(|listed| listed.split_whitespace().any(|controller| controller == name))
-            })
-        };
-        let missing = REQUIRED.into_iter().filter(|name| !is_available(name));
+        let missing = REQUIRED.into_iter().filter(|name| !self.has_controller(name));
         missing.map(|name| MissingController { name, remedy: remedy(name, self.version()) }).collect()
+    }
+
+    pub(super) fn has_controller(&self, name: &str) -> bool {
+        self.mount_point(name).is_some_and(|root| {
+            self.version() == Version::V1
+                || fs::read_to_string(root.join("cgroup.controllers"))
+                    .is_ok_and(|listed| listed.split_whitespace().any(|controller| controller == name))
+        })
     }
 }
 

@@ -20,6 +20,7 @@ use super::table::{Setting, Version};
 use crate::{
     metrics,
     mount_table::{self, MountInfo},
+    user_namespace,
 };
 
 /// Timeout for a cgroup to become empty after its processes are killed.
@@ -136,7 +137,9 @@ impl Hierarchies {
                 continue;
             };
             let file = directory.join(setting.file);
-            if setting.is_optional && !file.exists() {
+            // A user may have been delegated only some controllers. `kontiki up` and `status` report the others.
+            let is_optional = setting.is_optional || user_namespace::is_inside() && !self.has_controller(setting.controller);
+            if is_optional && !file.exists() {
                 continue;
             }
             fs::write(&file, &setting.value).map_err(|error| {

@@ -18,6 +18,6 @@ pub mod table;
 mod usage;
 
 pub use capacity::{Capacity, available_memory, capacity, swap_space};
-pub use controllers::MissingController;
+pub use controllers::{MissingController, REQUIRED as REQUIRED_CONTROLLERS};
 pub use driver::CgroupDriver;
 pub use hierarchy::Hierarchies;

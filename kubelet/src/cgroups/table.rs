@@ -113,9 +113,9 @@ pub(super) fn replacing(resources: &Resources) -> Resources {
 
 /// Container-only settings. Under v1: the device rules, including `own` ones such as `b 8:0 rwm`. Under v2: group OOM kill and
 /// the swap limit.
-pub fn container(version: Version, privileged: bool, own: &[String], resources: &Resources) -> Vec<Setting> {
+pub fn container(version: Version, allows_all_devices: bool, own: &[String], resources: &Resources) -> Vec<Setting> {
     match version {
-        Version::V1 if privileged => Vec::new(),
+        Version::V1 if allows_all_devices => Vec::new(),
         Version::V1 => {
             let allow = |value: &str| Setting::new("devices", "devices.allow", value);
             std::iter::once(Setting::new("devices", "devices.deny", "a")).chain(devices(own).map(allow)).collect()

@@ -36,10 +36,12 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// A layer with one executable file.
-pub fn executable_layer(name: &str, program: &[u8]) -> io::Result<Vec<u8>> {
+/// A layer of executable files, each with its relative path.
+pub fn executable_layer(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
     let mut layer = tar::Builder::new(Vec::new());
-    append(&mut layer, name, 0o755, program.len() as u64, program)?;
+    for (name, contents) in files {
+        append(&mut layer, name, 0o755, contents.len() as u64, contents.as_slice())?;
+    }
     layer.into_inner()
 }
 

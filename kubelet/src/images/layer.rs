@@ -22,8 +22,9 @@ use tar::EntryType;
 
 use super::{
     pax::{BLOCK, Records},
-    tree::{self, Attributes, OPAQUE_XATTR, at, invalid},
+    tree::{self, Attributes, at, invalid, opaque_xattr},
 };
+use crate::user_namespace;
 
 /// Prefix of an entry that deletes a file of the lower layers.
 const WHITEOUT: &[u8] = b".wh.";
@@ -147,7 +148,7 @@ impl Writer {
         let parent = tree::resolve(&self.root, parent)?;
         self.create_parents(&parent)?;
         if name == OPAQUE {
-            return xattr::set(self.root.join(parent), OPAQUE_XATTR, b"y");
+            return xattr::set(self.root.join(parent), opaque_xattr(), b"y");
         }
         if let Some(hidden) = name.as_bytes().strip_prefix(WHITEOUT) {
             return self.add_whiteout(&parent, OsStr::from_bytes(hidden));
@@ -176,6 +177,8 @@ impl Writer {
                 self.remove(&path)?;
                 mknod(&file, SFlag::S_IFIFO, Mode::empty(), 0)?;
             }
+            // Only the initial user namespace can create devices. A container gets those that it needs in its own /dev.
+            EntryType::Char | EntryType::Block if user_namespace::is_inside() => return self.remove(&path),
             EntryType::Char | EntryType::Block => {
                 self.remove(&path)?;
                 let number = |field: io::Result<Option<u32>>| u64::from(field.ok().flatten().unwrap_or(0));
@@ -211,7 +214,7 @@ impl Writer {
         tree::create_directory(&directory)?;
         let was_whiteout = existing.as_ref().is_some_and(tree::is_whiteout);
         if was_whiteout {
-            xattr::set(&directory, OPAQUE_XATTR, b"y")?;
+            xattr::set(&directory, opaque_xattr(), b"y")?;
         }
         Ok(was_whiteout)
     }
@@ -239,7 +242,7 @@ impl Writer {
         }
         let file = self.root.join(parent).join(name);
         match file.symlink_metadata() {
-            Ok(metadata) if metadata.is_dir() => xattr::set(&file, OPAQUE_XATTR, b"y"),
+            Ok(metadata) if metadata.is_dir() => xattr::set(&file, opaque_xattr(), b"y"),
             Ok(_) => Ok(()),
             Err(_) => Ok(mknod(&file, SFlag::S_IFCHR, Mode::empty(), 0)?),
         }
@@ -452,14 +455,14 @@ mod tests {
         assert_eq!((stat("").mode() & 0o7777, stat("").uid()), (0o755, 0));
         let home = stat("home");
         assert_eq!((home.mode() & 0o7777, home.uid(), home.mtime(), home.mtime_nsec()), (0o2750, 1000, 7, 500_000_000));
-        assert_eq!((xattr("home", "user.note"), xattr("home", OPAQUE_XATTR)), (Some(b"x".to_vec()), None));
+        assert_eq!((xattr("home", "user.note"), xattr("home", opaque_xattr())), (Some(b"x".to_vec()), None));
         assert_eq!(xattr("home/tool", "security.capability"), Some(capability));
         assert_eq!((stat("home/tool").uid(), stat("home/tool").mtime()), (3_000_000, 0));
         assert!(stat("pipe").file_type().is_fifo() && stat("null").file_type().is_char_device());
         assert_eq!(stat("null").rdev(), makedev(1, 3));
         assert_eq!(fs::read(directory.path().join("sparse")).unwrap(), b"\0\0\0\0hi\0\0");
         for name in ["first", "second"] {
-            assert!(xattr(name, OPAQUE_XATTR).is_some() && stat(&format!("{name}/new")).is_file(), "{name}");
+            assert!(xattr(name, opaque_xattr()).is_some() && stat(&format!("{name}/new")).is_file(), "{name}");
         }
     }
 }

@@ -84,7 +84,7 @@ fn lookup(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
             if !metadata.is_dir() {
                 return None;
             }
-            is_opaque |= xattr::get(&file, tree::OPAQUE_XATTR).is_ok_and(|value| value.is_some());
+            is_opaque |= xattr::get(&file, tree::opaque_xattr()).is_ok_and(|value| value.is_some());
         }
         if is_opaque {
             return None;

@@ -59,10 +59,10 @@ impl Records {
         Some(Timespec { tv_sec: seconds.parse().ok()?, tv_nsec: nanoseconds.into() })
     }
 
-    /// Extended attributes, except `trusted.*`: those would let an image control overlayfs.
+    /// Extended attributes, except `trusted.*` and `user.overlay.*`: those would let an image control overlayfs.
     pub fn xattrs(&self) -> Vec<(OsString, Vec<u8>)> {
         let all = self.0.iter().filter_map(|(key, value)| Some((key.strip_prefix(b"SCHILY.xattr.")?, value)));
-        let allowed = all.filter(|(name, _)| !name.starts_with(b"trusted."));
+        let allowed = all.filter(|(name, _)| !name.starts_with(b"trusted.") && !name.starts_with(b"user.overlay."));
         allowed.map(|(name, value)| (OsStr::from_bytes(name).to_owned(), value.clone())).collect()
     }
 

@@ -14,10 +14,16 @@ use std::{
 use nix::sys::stat::{Mode, SFlag, mknod};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
+use crate::user_namespace;
+
 /// Maximum number of symbolic links followed in one path, as in the kernel.
 const LINKS_MAX: usize = 40;
-/// Extended attribute that makes overlayfs hide the same directory of lower layers.
-pub const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
+
+/// The extended attribute that makes overlayfs hide the same directory of lower layers. In a user namespace, overlays are mounted
+/// with `userxattr`.
+pub fn opaque_xattr() -> &'static str {
+    if user_namespace::is_inside() { "user.overlay.opaque" } else { "trusted.overlay.opaque" }
+}
 
 /// Adds `path` to an error's message; for `map_err`.
 pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
@@ -117,7 +123,11 @@ impl Attributes {
     /// Applies the attributes to a file. Skips extended attributes that the file or its file system does not support.
     pub fn apply(&self, path: &Path) -> io::Result<()> {
         // Change the owner first, because `chown` clears the setuid bit and file capabilities.
-        lchown(path, Some(self.owner.0), Some(self.owner.1))?;
+        let (user, group) = self.owner;
+        lchown(path, Some(user), Some(group)).map_err(|error| match error.raw_os_error() {
+            Some(nix::libc::EINVAL) => invalid(format!("the owner {user}:{group} is outside the IDs of this user namespace")),
+            _ => error,
+        })?;
         for (name, value) in &self.xattrs {
             let Err(error) = xattr::set(path, name, value) else { continue };
             let is_user = name.as_encoded_bytes().starts_with(b"user.");

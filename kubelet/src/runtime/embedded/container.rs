@@ -140,10 +140,11 @@ impl Embedded {
         if config.privileged {
             seen = devices::of_node(Path::new("/dev"), seen);
         }
-        settings.extend(table::container(version, config.privileged, &rules, &config.resources));
+        let has_device_rules = !config.privileged && !crate::user_namespace::is_inside();
+        settings.extend(table::container(version, !has_device_rules, &rules, &config.resources));
         options.hierarchies.create(&record.cgroup, &settings)?;
         options.hierarchies.limit_pages(&record.cgroup, &config.resources.pages)?;
-        if version == Version::V2 && !config.privileged {
+        if version == Version::V2 && has_device_rules {
             let group = options.hierarchies.folder("devices", &record.cgroup).context("find the container's cgroup")?;
             restrict(&group, table::devices(&rules)).context("restrict the container's device access")?;
         }

@@ -305,6 +305,11 @@ impl ImageService for Embedded {
         _sandbox: &SandboxConfig,
         found: &Found<'_>,
     ) -> Result<String, RuntimeError> {
+        if image == crate::images::demo::NAME {
+            let shared = Arc::clone(&self.shared);
+            let install = move || Ok(crate::images::demo::install(&shared.options.images, &shared.options.shim)?);
+            return blocking("build the demo image", install).await;
+        }
         Ok(self.shared.options.puller.pull(image, auth, found).await?.id.clone())
     }
 

@@ -17,7 +17,7 @@ use nix::{
     sched::{CloneFlags, unshare},
 };
 
-use crate::{disk, mount_table, walk};
+use crate::{disk, mount_table, user_namespace, walk};
 
 /// Maximum length of the options that mount(2) accepts on every architecture.
 const MOUNT_OPTIONS_MAX: usize = 4095;
@@ -78,6 +78,9 @@ pub fn stack<'a>(
     let mut options = format!("lowerdir={}", lower.join(":"));
     for (option, directory) in others {
         options += &format!(",{option}={}", open(directory)?);
+    }
+    if user_namespace::is_inside() {
+        options += ",userxattr";
     }
     let at = &std::path::absolute(at)?;
     let mount = |options: &str| mount(Some("overlay"), at, Some("overlay"), flags, Some(options));
