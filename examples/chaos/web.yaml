@@ -1,21 +1,4 @@
 # The workload of scenario.yaml: two replicas on different nodes, each of which responds with its pod's name.
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: web
-data:
-  nginx.conf: |
-    daemon off;
-    user www-data;
-    events {}
-    http {
-      access_log off;
-      server {
-        listen 80;
-        return 200 "$hostname\n";
-      }
-    }
----
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -41,17 +24,11 @@ spec:
                 matchLabels:
                   app: web
       containers:
-        - name: nginx
-          image: nginx:1.21
-          command: [nginx, -c, /config/nginx.conf]
+        - name: web
+          image: localhost/kontiki/demo:1
           readinessProbe:
-            httpGet: {path: /, port: 80}
+            httpGet: {path: /, port: 8080}
             periodSeconds: 1
-          volumeMounts:
-            - {name: config, mountPath: /config}
-      volumes:
-        - name: config
-          configMap: {name: web}
 ---
 apiVersion: v1
 kind: Service
@@ -61,4 +38,4 @@ spec:
   selector:
     app: web
   ports:
-    - port: 80
+    - {port: 80, targetPort: 8080}

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Measures outages after power cuts, false verdicts and the failure detector's CPU use. docs/chaos.md describes the parts.
 # usage: [PARTS="cuts baseline verdicts idle"] [CUTS=30] [MINUTES=30] [OUT=DIR] tools/bench/failover.sh KONTIKI   (root; jq)
-# NGINX_ARCHIVE names an archive of imported.example/nginx:1.21, instead of that of tools/test-files.sh.
 set -euo pipefail
 export LC_ALL=C
 fail() { echo "$*" >&2 && exit 1; }
@@ -13,8 +12,7 @@ IFS=', ' read -ra parts <<<"${PARTS:-cuts baseline verdicts idle}"
 [[ "$cuts $minutes" =~ ^[1-9][0-9]*\ [1-9][0-9]*$ ]] || fail "CUTS and MINUTES must be positive integers"
 command -v jq >/dev/null || fail "jq is required"
 if [ -z "${FAILOVER_ISOLATED:-}" ]; then
-  archive=${NGINX_ARCHIVE:-$("$root/tools/test-files.sh")/nginx.tar}
-  NGINX_ARCHIVE=$archive FAILOVER_ISOLATED=1 exec unshare --net --mount "$0" "$@"
+  FAILOVER_ISOLATED=1 exec unshare --net --mount "$0" "$@"
 fi
 
 ip link set lo up
@@ -55,8 +53,7 @@ leader() { "$kontiki" member list | awk '$4 == "leader" {print $1}' | grep .; }
 agent_pid() { pgrep -of "kontiki agent --config $state/$1/"; }
 
 deploy() {
-  quiet image import "$NGINX_ARCHIVE"
-  sed 's|image: |&imported.example/|' "$root/examples/chaos/web.yaml" | quiet apply -f -
+  quiet apply -f "$root/examples/chaos/web.yaml"
   wait_for has_two_replicas
 }
 

@@ -9,6 +9,7 @@
 mod bind;
 mod console;
 mod containers;
+mod demo;
 mod exec;
 mod executor;
 mod launch;
@@ -24,7 +25,10 @@ mod socket_holder;
 mod status;
 mod users;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
 use anyhow::Context;
 
@@ -40,7 +44,10 @@ fn main() -> ExitCode {
 }
 
 fn run() -> anyhow::Result<()> {
-    let mut arguments = std::env::args_os().skip(1);
+    let mut arguments = std::env::args_os();
+    if arguments.next().is_some_and(|program| Path::new(&program).ends_with("demo")) {
+        return demo::run(&arguments.map(|word| word.to_string_lossy().into_owned()).collect::<Vec<_>>());
+    }
     let first = arguments.next().context("usage: kontiki-shim SANDBOX_DIRECTORY")?;
     let rest: Vec<String> = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
     match first.to_str() {

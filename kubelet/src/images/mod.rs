@@ -12,6 +12,7 @@ mod archive;
 mod bad_input;
 mod compression;
 mod config;
+pub mod demo;
 mod digest;
 pub mod docker_archive;
 pub mod gc;
