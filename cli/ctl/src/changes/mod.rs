@@ -3,6 +3,7 @@
 mod apply;
 pub mod compose;
 mod create;
+mod delays;
 mod delete;
 mod diff;
 mod flags;

@@ -222,7 +222,7 @@ impl Progress {
 }
 
 /// The warning events of a namespace; none if they cannot be read.
-async fn warnings(session: &Session, namespace: &str) -> Vec<Value> {
+pub async fn warnings(session: &Session, namespace: &str) -> Vec<Value> {
     let target = Target { field_selector: "type=Warning".to_owned(), ..Target::all(&ResourceType::builtin(&EVENTS), namespace) };
     session.list(&target).await.map(|list| list.items.into_iter().map(|event| event.value).collect()).unwrap_or_default()
 }

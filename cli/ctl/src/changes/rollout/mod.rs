@@ -149,7 +149,7 @@ async fn follow(session: &Session, workload: &Object, watch: bool, revision: i64
         }
         Ok((is_done || !watch).then_some(()))
     };
-    requests::watch_until(session, workload, check).await
+    super::delays::reporting(session, workload, Box::pin(requests::watch_until(session, workload, check))).await
 }
 
 async fn undo(session: &Session, workload: &Object, to_revision: i64, dry_run: DryRun, reporter: &mut Reporter) -> Result<()> {

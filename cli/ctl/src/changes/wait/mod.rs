@@ -103,7 +103,7 @@ async fn wait(session: &Session, mut object: Object, conditions: &[Condition], d
                 Some(live) => Ok(condition.is_met(&live)?.then_some(live)),
                 None => Ok(None),
             };
-            requests::watch_until(session, &object, check).await
+            super::delays::reporting(session, &object, Box::pin(requests::watch_until(session, &object, check))).await
         };
         let met = timeout_at(deadline, watch).await.ok().with_context(|| requests::timed_out(&object))??;
         object.value = met;
