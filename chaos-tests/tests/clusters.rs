@@ -1,6 +1,7 @@
 //! The tests that drive the built binary. Each has its own machine and cluster, so they run in any order and in parallel.
 
 mod access;
+mod anywhere;
 mod chaos;
 mod end_to_end;
 #[path = "common/explicit.rs"]
@@ -26,6 +27,7 @@ use kontiki_chaos_tests::{
 fn main() -> ExitCode {
     suites::run([
         ("access", access::cases()),
+        ("anywhere", anywhere::cases()),
         ("chaos", chaos::cases()),
         ("end_to_end", end_to_end::cases()),
         ("failover", failover::cases()),

@@ -96,9 +96,24 @@ enum Command {
         /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
+    /// Write the man pages, for a package
+    #[command(hide = true)]
+    ManPages {
+        /// An existing directory
+        directory: std::path::PathBuf,
+    },
     /// Supervise the nodes of a local cluster
     #[command(hide = true)]
     Supervise(commands::supervise::Arguments),
+    /// Keep the namespaces of a rootless cluster
+    #[command(hide = true)]
+    HoldNamespaces(commands::supervise::Arguments),
+    /// Create a user namespace for the parent process
+    #[command(hide = true)]
+    UserNamespace,
+    /// Run as the agent of a simulated node
+    #[command(hide = true)]
+    NodeSimulate(commands::node::Arguments),
     /// Create a node's namespaces and start its init
     #[command(hide = true)]
     NodeLaunch(commands::node::Launch),
@@ -151,6 +166,13 @@ fn main() -> ExitCode {
         let arguments: Vec<String> = std::env::args().skip(1).collect();
         return commands::store::start(&arguments, true).unwrap_or_else(|error| fail(&error));
     }
+    if commands::apiserver::is_called_kube_apiserver(std::env::args_os().next().as_deref()) {
+        code_pages::release_periodically();
+        raise_open_file_limit();
+        allocator::purge_after_delay();
+        let arguments = commands::apiserver::Arguments { flags: std::env::args().skip(1).collect() };
+        return commands::apiserver::run(&arguments).unwrap_or_else(|error| fail(&error));
+    }
     if kontiki_ctl::completion::respond(program) {
         return ExitCode::SUCCESS;
     }
@@ -189,6 +211,9 @@ fn main() -> ExitCode {
         Command::Completion { shell } => {
             kontiki_ctl::completion::script(shell).and_then(output::write).map(|()| ExitCode::SUCCESS)
         }
+        Command::ManPages { directory } => {
+            clap_mangen::generate_to(program(), directory).map(|()| ExitCode::SUCCESS).map_err(Into::into)
+        }
         Command::Server(arguments) => commands::server::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
         Command::Agent(arguments) => commands::agent::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
         Command::Doctor(arguments) => commands::doctor::run(arguments),
@@ -211,6 +236,9 @@ fn main() -> ExitCode {
         Command::Chaos(command) => commands::chaos::run(command),
         Command::Supervise(arguments) => commands::supervise::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::NodeLaunch(Launch { node, open_files }) => kontiki_local::launch::run(&node.cluster, &node.node, open_files),
+        Command::HoldNamespaces(arguments) => kontiki_local::rootless::hold(&arguments.cluster).map(|()| ExitCode::SUCCESS),
+        Command::UserNamespace => kontiki_local::rootless::create_for_parent().map(|()| ExitCode::SUCCESS),
+        Command::NodeSimulate(arguments) => commands::node::simulate(&arguments).map(|()| ExitCode::SUCCESS),
         Command::NodeContainerd(arguments) => commands::node::containerd(&arguments),
         Command::NodeIngress { socket } => commands::ingress::run(&socket).map(|()| ExitCode::SUCCESS),
         Command::NodeInit(arguments) => commands::node::init(arguments, &Cli::command()),

@@ -121,6 +121,7 @@ async fn has_rules(table: &str, chain: &str) -> Result<bool, Error> {
 pub async fn run(arguments: &[&str], script: &str) -> Result<String, Error> {
     let failed = |error: &dyn std::fmt::Display| Error::Rules(error.to_string());
     let mut child = kontiki_host::environment::async_command("nft")
+        .env("PATH", kontiki_host::environment::search_path())
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

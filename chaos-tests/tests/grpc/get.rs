@@ -16,7 +16,6 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
     cluster::{binary, eventually, text},
     host::{DEADLINE, Host},
-    registry::test_files,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use serde_json::{Value, json};
@@ -250,9 +249,6 @@ fn first_session(host: &Host) -> Result<()> {
     let section = readme.split_once("## A first session").context("no first session")?.1;
     let up = section.split('`').nth(1).context("no command that starts the cluster")?;
     text(&shell(host, &format!("! command -v kubectl && {up}"))?.output()?)?;
-    // The test has no access to a registry.
-    let image = test_files().context("no test files")?.join("nginx.tar");
-    host.kontiki(&["image", "import", "--tag", "nginx:1.21", &image.to_string_lossy()])?;
     let session = section.split("```").nth(1).context("no console block")?;
     for step in session.split("\n$ ").skip(1) {
         let (command, shown) = step.split_once('\n').unwrap_or((step, ""));

@@ -1,10 +1,9 @@
-//! Runs the `console` blocks of docs/tutorial.md and compares their output. The images are built from its `CMD` lines.
+//! Runs the `console` blocks of docs/tutorial.md and compares their output.
 
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kontiki_chaos_tests::{cluster::text, host::Host, tiny_image::TinyImage};
-use serde_json::{Value, json};
+use kontiki_chaos_tests::{cluster::text, host::Host};
 
 pub const TESTS: &[(&str, crate::Test)] = &[("commands_print_the_documented_output", commands_print_the_documented_output)];
 
@@ -15,10 +14,6 @@ fn blocks(language: &'static str) -> impl Iterator<Item = &'static str> {
 }
 
 fn commands_print_the_documented_output(host: &Host) -> Result<()> {
-    for (tag, command) in (1..).zip(PAGE.lines().filter_map(|line| line.strip_prefix("CMD "))) {
-        let image = TinyImage::new(&json!({"Env": ["PATH=/bin"], "Cmd": serde_json::from_str::<Value>(command)?}))?;
-        host.write(&format!("hello-{tag}.tar"), image.docker_archive(&format!("hello:{tag}"))?)?;
-    }
     host.write("hello.yaml", blocks("yaml").next().context("no manifest")?)?;
     // Stands in for systemd-resolved, on which older versions of curl rely.
     host.replace_file("/etc/hosts", "127.0.0.1 localhost hello.localhost\n")?;

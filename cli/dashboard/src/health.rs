@@ -1,6 +1,7 @@
 //! The state of the Raft group, and the problems that `kontiki status` reports, as JSON for the page.
 
 use anyhow::Result;
+use kontiki_api::object::text;
 use kontiki_cluster::{
     operator::members,
     status::{self, Problem},
@@ -22,15 +23,18 @@ pub async fn members(cluster: &Cluster) -> Result<Value> {
 /// The problems, each with its remedy, and for a local cluster the state of each node's processes and the ingress ports.
 pub async fn status(cluster: &Cluster) -> Result<Value> {
     let report = match cluster.local.clone() {
-        Some(local) => spawn_blocking(move || kontiki_local::status::report(&local.name)).await??,
+        Some(local) => spawn_blocking(move || local.report()).await??,
         None => {
             // The client fails over to the other servers by itself.
             let connect = |_: &str| Ok(cluster.client.clone());
-            Box::pin(status::report(&status::Target { url: cluster.context.clone(), servers: Vec::new(), connect: &connect }))
-                .await?
+            let target = status::Target { url: cluster.context.clone(), servers: Vec::new(), connect: &connect };
+            serde_json::to_value(Box::pin(status::report(&target)).await?)?
         }
     };
-    let problem = |one: &Problem| json!({ "kind": one.kind, "text": one.to_string(), "objects": one.objects });
-    let problems: Vec<_> = report.problems.iter().map(problem).collect();
-    Ok(json!({ "problems": problems, "processes": report.processes, "ingressPorts": report.ingress_ports }))
+    let problem = |one: &Value| {
+        let text = Problem::describe(text(one, "/message"), text(one, "/remedy"));
+        json!({ "kind": one["kind"], "text": text, "objects": one["objects"] })
+    };
+    let problems: Vec<_> = report["problems"].as_array().into_iter().flatten().map(problem).collect();
+    Ok(json!({ "problems": problems, "processes": report["processes"], "ingressPorts": report["ingressPorts"] }))
 }

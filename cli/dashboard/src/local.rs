@@ -1,12 +1,17 @@
-//! Fault injection for a local cluster, which requires root. Every method blocks.
+//! The diagnosis and the faults of a local cluster, for its owner. Every method blocks.
 
-use anyhow::Result;
+use std::process::{Command, Output, Stdio};
+
+use anyhow::{Context, Result, ensure};
 use kontiki_local::{
+    access,
     faults::{self, Action},
+    mode::Mode,
     paths::Paths,
     provision,
 };
 use serde::Deserialize;
+use serde_json::Value;
 
 /// The subcommands of `kontiki node` that the page offers.
 #[derive(Clone, Copy, Deserialize)]
@@ -21,26 +26,51 @@ pub enum Fault {
 
 #[derive(Clone)]
 pub struct LocalCluster {
-    pub name: String,
+    name: String,
+    /// A process with several threads cannot enter a rootless cluster's namespaces, so it runs commands instead.
+    is_rootless: bool,
 }
 
 impl LocalCluster {
-    /// The cluster for which `kontiki up` wrote this context, if this process runs as root.
+    /// The cluster for which `kontiki up` wrote this context, if it belongs to this user.
     pub fn of_context(context: &str, server: &str) -> Option<Self> {
-        kontiki_local::require_root().ok()?;
         let name = context.strip_prefix("kontiki-")?;
-        let spec = provision::read_spec(&Paths::new(name).ok()?).ok()?;
-        (server == format!("https://{}", spec.api_endpoint())).then(|| Self { name: name.to_owned() })
+        let paths = Paths::new(name).ok()?;
+        access::check_owner(&paths).ok()?;
+        let spec = provision::read_spec(&paths).ok()?;
+        let is_rootless = paths.mode() == Mode::Rootless;
+        (server == format!("https://{}", spec.api_endpoint())).then(|| Self { name: name.to_owned(), is_rootless })
+    }
+
+    /// The report of `kontiki status -o json`.
+    pub fn report(&self) -> Result<Value> {
+        if !self.is_rootless {
+            return Ok(serde_json::to_value(kontiki_local::status::report(&self.name)?)?);
+        }
+        // The command fails for an unhealthy cluster too.
+        let output = self.run("status", &["--output=json"])?;
+        serde_json::from_slice(&output.stdout).with_context(|| String::from_utf8_lossy(&output.stderr).trim().to_owned())
+    }
+
+    fn run(&self, subcommand: &str, arguments: &[&str]) -> Result<Output> {
+        let mut command = Command::new("/proc/self/exe");
+        command.args([subcommand, "--name", &self.name]).args(arguments).stdin(Stdio::null());
+        command.output().with_context(|| format!("run kontiki {subcommand}"))
     }
 
     pub fn inject(&self, node: &str, fault: Fault) -> Result<()> {
-        let action = match fault {
-            Fault::Kill => Action::Kill,
-            Fault::Pause => Action::Pause,
-            Fault::Resume => Action::Resume,
-            Fault::Isolate => Action::Isolate,
-            Fault::Rejoin => Action::Rejoin,
+        let (action, verb) = match fault {
+            Fault::Kill => (Action::Kill, "kill"),
+            Fault::Pause => (Action::Pause, "pause"),
+            Fault::Resume => (Action::Resume, "resume"),
+            Fault::Isolate => (Action::Isolate, "isolate"),
+            Fault::Rejoin => (Action::Rejoin, "rejoin"),
         };
-        faults::act(&self.name, node, action)
+        if !self.is_rootless {
+            return faults::act(&self.name, node, action);
+        }
+        let output = self.run("node", &[verb, "--", node])?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(())
     }
 }

@@ -62,7 +62,8 @@ impl Request {
             Self::Status => health::status(cluster).await?.to_string(),
             Self::Action { action } => return action.run(cluster.command(), output).await,
             Self::Fault { node, fault } => {
-                let local = cluster.local.clone().context("faults need a local cluster, and a dashboard that runs as root")?;
+                let local =
+                    cluster.local.clone().context("faults need a local cluster, and a dashboard that runs as its owner")?;
                 return spawn_blocking(move || local.inject(&node, fault)).await?;
             }
         };

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, process::ExitCode};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use http::Uri;
 use kontiki_host::output;
 use kontiki_local::chaos::{
@@ -11,7 +11,7 @@ use kontiki_local::chaos::{
     run::{self, Options},
     scenario::SCENARIOS,
 };
-use kontiki_node::preflight;
+use kontiki_local::{access, paths::Paths};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Subcommands of `kontiki chaos`.
@@ -57,7 +57,12 @@ pub fn run(command: Command) -> Result<ExitCode> {
         Command::Run(arguments) => arguments,
     };
     let file = arguments.file.as_deref().map(custom::Scenario::read).transpose()?;
-    preflight::check()?;
+    access::enter(&arguments.name)?;
+    ensure!(
+        file.is_none() || !Paths::new(&arguments.name)?.is_simulated(),
+        "a scenario file needs real nodes, and those of cluster {} are simulated",
+        arguments.name
+    );
     let runtime = super::runtime()?;
     let cancel = runtime.block_on(async { super::until_signal() })?;
     let cluster = arguments.name;

@@ -8,6 +8,8 @@ use kontiki_cluster::{
     install::DATA_DIR,
 };
 use kontiki_host::output;
+use kontiki_local::{access, cgroup, paths::Paths};
+use kontiki_node::preflight::Missing;
 
 /// Flags of `kontiki doctor`.
 #[derive(clap::Args)]
@@ -24,6 +26,9 @@ pub struct Arguments {
     /// Directory on the store's disk, for the fsync measurement
     #[arg(long, default_value = DATA_DIR, env = "KONTIKI_DATA_DIR")]
     data_dir: PathBuf,
+    /// Check what `kontiki up` needs for real nodes instead; this is the default without root
+    #[arg(long, conflicts_with = "role")]
+    local: bool,
 }
 
 /// Exits with 1 if a check fails. Warnings do not affect the status.
@@ -34,7 +39,11 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         pod_cidrs: arguments.cluster_cidr,
         data_dir: arguments.data_dir,
     };
-    let findings = super::runtime()?.block_on(doctor::run(&options))?;
+    let findings = if arguments.local || !nix::unistd::geteuid().is_root() {
+        local_findings()?
+    } else {
+        super::runtime()?.block_on(doctor::run(&options))?
+    };
     for Finding { check, severity, message, remedy } in &findings {
         let label = match severity {
             Severity::Ok => "ok",
@@ -48,4 +57,22 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
     }
     let has_failed = findings.iter().any(|finding| finding.severity == Severity::Failure);
     Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Checks whether the caller can create a local cluster with real nodes.
+fn local_findings() -> Result<Vec<Finding>> {
+    // The name only has to be one that no cluster is likely to have.
+    let paths = Paths::new("doctor.invalid")?;
+    let finding = |severity, message, remedy| Finding { check: "local cluster", severity, message, remedy };
+    let failure = |Missing { what, remedy }| finding(Severity::Failure, format!("this machine lacks {what}"), Some(remedy));
+    let mut findings: Vec<Finding> = access::missing(&paths).into_iter().map(failure).collect();
+    if findings.is_empty() {
+        findings.push(finding(Severity::Ok, format!("can run in the mode {}", paths.mode().name()), None));
+        for controller in cgroup::unenforced_limits(&paths) {
+            let remedy = "add `Delegate=cpu memory pids` under [Service] with `sudo systemctl edit user@.service`, and reboot";
+            let message = format!("the {controller} cgroup controller is not delegated, so its limits are not enforced");
+            findings.push(finding(Severity::Warning, message, Some(remedy.to_owned())));
+        }
+    }
+    Ok(findings)
 }

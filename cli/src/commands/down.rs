@@ -3,10 +3,10 @@
 use anyhow::Result;
 use kontiki_host::output;
 use kontiki_local::{
+    access,
     down::{self, Data, Outcome},
     paths::Paths,
 };
-use kontiki_node::preflight;
 
 use super::stop_flags::StopFlags;
 
@@ -25,7 +25,7 @@ pub struct Arguments {
 
 /// Stops and removes the cluster.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    preflight::require_root()?;
+    access::enter(&arguments.name)?;
     let data = if arguments.keep_data { Data::Keep { stop_timeout: arguments.stop.stop_timeout } } else { Data::Delete };
     let left = down::run(&arguments.name, data)?;
     output::line(summary(&arguments.name, &left))?;

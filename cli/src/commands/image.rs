@@ -15,7 +15,7 @@ use kontiki_cluster::{
 };
 use kontiki_host::output;
 use kontiki_kubelet::images::{ImageRecord, ImageStore, Import, Progress, Source};
-use kontiki_local::{containerd, images, paths::Paths, provision, spec::Runtime};
+use kontiki_local::{access, containerd, images, mode::Mode, paths::Paths, provision, spec::Runtime};
 use kontiki_node::agent::{endpoint_file, image_directory};
 
 use super::cluster::{backup::size, print_table};
@@ -66,6 +66,14 @@ struct Target {
 
 pub fn run(arguments: Arguments) -> Result<()> {
     let names = |image: &ImageRecord| if image.tags.is_empty() { "<none>".to_owned() } else { image.tags.join(",") };
+    let (Command::Import { target, .. } | Command::List(target) | Command::Remove { target, .. }) = &arguments.command;
+    if target.data_dir.is_none() {
+        let paths = Paths::new(&target.name)?;
+        ensure!(!paths.is_simulated(), "the nodes of cluster {} are simulated, and need no images", target.name);
+        if paths.mode() == Mode::Rootless {
+            access::enter(&target.name)?;
+        }
+    }
     match arguments.command {
         Command::Import { file, target, tag } => import(&file, target, tag.as_deref()),
         Command::List(target) => {

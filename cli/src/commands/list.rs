@@ -15,8 +15,8 @@ pub fn run() -> Result<()> {
         return Ok(());
     }
     let width = clusters.iter().map(|cluster| cluster.name.len()).fold("NAME".len(), usize::max);
-    output::line(format_args!("{:width$}   {:8}   {:7}   {:6}   PORT", "NAME", "STATE", "SERVERS", "AGENTS"))?;
-    for Entry { name, state } in clusters {
+    output::line(format_args!("{:width$}   {:8}   {:7}   {:6}   {:5}   MODE", "NAME", "STATE", "SERVERS", "AGENTS", "PORT"))?;
+    for Entry { name, mode, state } in clusters {
         match state {
             Ok((spec, running)) => {
                 let state = match running {
@@ -25,10 +25,11 @@ pub fn run() -> Result<()> {
                     _ => "degraded",
                 };
                 output::line(format_args!(
-                    "{name:width$}   {state:8}   {:<7}   {:<6}   {}",
+                    "{name:width$}   {state:8}   {:<7}   {:<6}   {:<5}   {}",
                     spec.count(Role::Server),
                     spec.count(Role::Agent),
-                    spec.port
+                    spec.port,
+                    mode.name()
                 ))?;
             }
             Err(error) => output::line(format_args!("{name:width$}   {:8}   {error:#}", "unknown"))?,

@@ -7,19 +7,18 @@ use anyhow::Result;
 use kontiki_ctl::{Connection, out_of_service};
 use kontiki_host::output;
 use kontiki_local::{
-    containerd,
+    access, containerd,
     faults::{self, Action, Direction, Percent},
     membership, node_init,
     paths::Paths,
     provision,
     spec::Role,
 };
-use kontiki_node::preflight;
 
 use super::stop_flags::StopFlags;
 use crate::config_file;
 
-/// Flags of `kontiki node-launch` and `kontiki node-init`.
+/// Flags of `kontiki node-launch`, `node-init` and `node-simulate`.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Name of the cluster
@@ -56,6 +55,12 @@ pub fn init(arguments: Init, program: &clap::Command) -> Result<ExitCode> {
     let Init { node: Arguments { cluster, node }, cgroup_root } = arguments;
     let setting_mounts = config_file::mounts_for_environment(program, |name| std::env::var_os(name));
     node_init::run(node_init::Options { cluster, node, cgroup_root, setting_mounts })
+}
+
+/// Runs as the agent of a simulated node.
+pub fn simulate(Arguments { cluster, node }: &Arguments) -> Result<()> {
+    super::start_logging();
+    super::runtime()?.block_on(async { Box::pin(kontiki_local::simulated::run(cluster, node, super::until_signal()?)).await })
 }
 
 /// Flags of `kontiki node-containerd`.
@@ -172,10 +177,10 @@ enum Command {
 }
 
 pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Result<()> {
-    if !matches!(command, Command::OutOfService { .. }) {
-        preflight::require_root()?;
-    }
     let name = given_name.as_deref().unwrap_or("kontiki");
+    if !matches!(command, Command::OutOfService { .. }) {
+        access::enter(name)?;
+    }
     let (Target { node }, action, done) = match command {
         Command::Add { role } => {
             let role = if matches!(role, NewRole::Server) { Role::Server } else { Role::Agent };

@@ -9,8 +9,7 @@ use kontiki_cluster::{
     status::{self, Report, Target, Verdict},
 };
 use kontiki_host::output;
-use kontiki_local::paths::Paths;
-use kontiki_node::preflight;
+use kontiki_local::{access, mode::Mode, paths::Paths};
 
 use super::cluster::{member::print_members, printable};
 use crate::config_file::FlagValues;
@@ -51,7 +50,7 @@ fn diagnose(arguments: &Arguments, flags: &FlagValues) -> Result<Report> {
         (path, _) => Some(Cluster::open(path.as_deref())?),
     };
     let Some(cluster) = cluster else {
-        preflight::require_root()?;
+        access::enter(&arguments.name)?;
         return kontiki_local::status::report(&arguments.name);
     };
     let (url, servers) = match &arguments.server {
@@ -79,6 +78,12 @@ fn print(report: &Report) -> Result<()> {
         }
     };
     line(format!("cluster {}: {health}", report.cluster))?;
+    if report.mode == Some(Mode::Simulated.name()) {
+        fact("mode", Some("simulated nodes; their pods run nothing".to_owned()))?;
+    }
+    if !report.unenforced_limits.is_empty() {
+        fact("limits", Some(super::up::unenforced(&report.unenforced_limits)))?;
+    }
     if is_local || report.members.is_empty() {
         fact("servers", report.servers.map(|servers| format!("{} of {} ready", servers.ready, servers.total)))?;
     }
@@ -95,6 +100,7 @@ fn print(report: &Report) -> Result<()> {
         };
         fact("ingress", Some(address))?;
     }
+    report.closed_ports.iter().try_for_each(|message| fact("port", Some(message.clone())))?;
     if let Some(first) = report.first_expiry.as_ref().filter(|_| !is_local) {
         line(format!("certificates: the first expires at {:.0}, on {}", first.time, first.node))?;
     }

@@ -3,12 +3,12 @@
 use anyhow::Result;
 use kontiki_local::supervisor;
 
-/// Flags of `kontiki supervise`.
+/// Flags of `kontiki supervise` and `kontiki hold-namespaces`.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Name of the cluster
     #[arg(long)]
-    cluster: String,
+    pub cluster: String,
 }
 
 /// Runs the supervisor until SIGTERM or SIGINT.

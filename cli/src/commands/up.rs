@@ -4,21 +4,22 @@ mod server_flags;
 
 use std::{
     io::Read,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::builder::BoolishValueParser;
 use kontiki_host::output;
 use kontiki_local::{
+    access, cgroup,
+    foreground::Foreground,
     kind_config::{self, KindCluster, yaml},
     paths::Paths,
     provision::{RegistrySources, inputs},
     spec::{ClusterSpec, IpFamily, Request, Runtime},
     up,
 };
-use kontiki_node::preflight;
 
 use super::{profile::Profile, stop_flags::StopFlags};
 
@@ -94,9 +95,21 @@ pub struct Arguments {
         env = "KONTIKI_DISABLE_FAILURE_DETECTION"
     )]
     disable_failure_detection: Option<bool>,
-    /// Host port of the API server [default: 6443]
+    /// Host port of the API server [default: 6443, or a free one with --simulate-nodes]
     #[arg(long, env = "KONTIKI_PORT")]
     port: Option<u16>,
+    /// Host address of the API server, and besides 127.0.0.1 of the ingress and node ports; 0.0.0.0 for all [default: 127.0.0.1]
+    #[arg(long, value_name = "ADDRESS", env = "KONTIKI_LISTEN")]
+    listen: Option<IpAddr>,
+    /// Additional host names and IP addresses for the API's certificate, comma-separated
+    #[arg(long, value_delimiter = ',', value_parser = super::server::tls_san, env = "KONTIKI_TLS_SAN")]
+    tls_san: Vec<String>,
+    /// Run real servers with simulated nodes, whose pods become Ready and run nothing; needs no privileges
+    #[arg(long, value_parser = BoolishValueParser::new(), env = "KONTIKI_SIMULATE_NODES")]
+    simulate_nodes: bool,
+    /// Keep running, and stop the cluster as `down --keep-data` does on SIGTERM or SIGINT
+    #[arg(long, value_parser = BoolishValueParser::new(), env = "KONTIKI_FOREGROUND")]
+    foreground: bool,
     /// Block traffic from pods to destinations outside the cluster; image pulls still work
     #[arg(
         long,
@@ -122,14 +135,50 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             eprintln!("note: {}: {warning}", path.display());
         }
     }
-    preflight::check()?;
     let name = arguments.name.as_deref().or_else(|| file.as_ref()?.name.as_deref()).unwrap_or("kontiki");
-    let spec = inputs::resolve(&Paths::new(name)?, request(arguments, file.as_ref()), &registries)?;
+    let paths = select_mode(Paths::new(name)?, arguments)?;
+    let creation = access::enter_to_start(&paths)?;
+    let spec = inputs::resolve(&paths, request(arguments, file.as_ref()), &registries)?;
     for note in inputs::create_host_paths(&spec)? {
         eprintln!("note: {note}");
     }
-    up::run(&spec, Some(&registries), arguments.stop.stop_timeout)?;
-    print_allocated_ports(&spec)
+    let foreground = arguments.foreground.then(Foreground::new).transpose()?;
+    up::run(&paths, &spec, Some(&registries), arguments.stop.stop_timeout)?;
+    drop(creation);
+    print_allocated_ports(&spec)?;
+    if paths.is_simulated() {
+        output::line(format_args!("the nodes are simulated, and their pods run nothing; the API is at {}", spec.api_endpoint()))?;
+    }
+    let controllers = cgroup::unenforced_limits(&paths);
+    if !controllers.is_empty() {
+        eprintln!("warning: limits {}", unenforced(&controllers));
+    }
+    if kontiki_local::rootless::ends_at_logout(&paths) {
+        eprintln!("note: logging out kills this cluster; `loginctl enable-linger` prevents that");
+    }
+    foreground.map_or(Ok(()), |foreground| foreground.run(&paths, arguments.stop.stop_timeout))
+}
+
+/// Describes the limits of the cgroup controllers that a cluster lacks.
+pub(super) fn unenforced(controllers: &[&str]) -> String {
+    format!(
+        "of {} are not enforced, for lack of a delegated controller; `kontiki doctor` has the remedy",
+        controllers.join(" and ")
+    )
+}
+
+/// Only `--simulate-nodes` creates a simulated cluster, and an existing cluster keeps its mode.
+fn select_mode(paths: Paths, arguments: &Arguments) -> Result<Paths> {
+    let paths = if paths.spec().exists() { paths } else { paths.for_new_cluster(arguments.simulate_nodes) };
+    ensure!(
+        paths.is_simulated() || !arguments.simulate_nodes,
+        "cluster {} has real nodes; choose another --name for --simulate-nodes",
+        paths.name()
+    );
+    for (flag, is_set) in [("--config", arguments.kind_config.is_some()), ("--registries", arguments.registries.is_some())] {
+        ensure!(!is_set || !paths.is_simulated(), "{flag} needs real nodes, and those of cluster {} are simulated", paths.name());
+    }
+    Ok(paths)
 }
 
 /// Reads and validates a kind configuration, and prints its notes.
@@ -166,6 +215,8 @@ fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
         process_runtime: arguments.enable_process_runtime,
         profile: arguments.profile.map(|profile| profile.name().to_owned()),
         port: arguments.port.or(file.port),
+        listen: arguments.listen,
+        tls_sans: arguments.tls_san.clone(),
         runtime: arguments.runtime,
         ip_family: arguments.ip_family.or(file.ip_family),
         offline: arguments.offline,

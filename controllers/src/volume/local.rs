@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::Method;
 use kontiki_api::{
-    node_volume::NODE_ANNOTATION,
+    node_volume::{NODE_ANNOTATION, SIMULATED_LABEL},
     resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
 };
 use kontiki_client::{Error, Patch, events::EventType, reflector::ObjectKey};
@@ -155,7 +155,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         }
     };
     tell(EventType::Normal, "Provisioning", format!("External provisioner is provisioning volume for claim \"{key}\""));
-    let path = match create_directory(&context, &node.metadata.name, &name).await {
+    let path = match create_directory(&context, &node, &name).await {
         Ok(path) => path,
         Err(error) => {
             fail(&error.to_string());
@@ -187,11 +187,18 @@ async fn refuse_node(context: &Context, claim: &Claim) -> Reconciled {
 }
 
 /// Calls a node's kubelet to create a volume's directory, and returns its path.
-async fn create_directory(context: &Context, node: &str, volume: &str) -> Result<Value, Error> {
-    let path = directory_url(node, volume);
+async fn create_directory(context: &Context, node: &Node, volume: &str) -> Result<Value, Error> {
+    if is_simulated(node) {
+        return Ok(format!("/simulated/{volume}").into());
+    }
+    let path = directory_url(&node.metadata.name, volume);
     let answer = context.client().request(Method::POST, path.clone(), "", Bytes::new()).await?;
     let made: Value = serde_json::from_slice(&answer).map_err(|error| Error::Decode { path, message: error.to_string() })?;
     Ok(made["path"].clone())
+}
+
+fn is_simulated(node: &Node) -> bool {
+    node.metadata.label(SIMULATED_LABEL) == "true"
 }
 
 /// The kubelet endpoint for a volume's directory, through the node proxy.
@@ -251,8 +258,8 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
 
 async fn delete_directory(context: &VolumeContext, volume: &Volume) -> Result<(), Error> {
     let (meta, node) = (&volume.metadata, volume.metadata.annotation(NODE_ANNOTATION));
-    if context.nodes.get("", node).is_none() {
-        // The node has left the cluster, so there is no directory to delete.
+    if context.nodes.get("", node).is_none_or(|node| is_simulated(&node)) {
+        // The node has left the cluster or is simulated, so there is no directory to delete.
         return Ok(());
     }
     let response = context.client().request(Method::DELETE, directory_url(node, &meta.name), "", Bytes::new()).await;

@@ -40,6 +40,10 @@ pub fn use_once(token: &OneTime, node: &NodeIdentity) -> Result<OneTime> {
 
 /// Validates the IP SANs that a node requests. `of_servers` are the addresses at which clients expect an API server.
 pub fn check_addresses(addresses: &[IpAddr], of_servers: &[IpAddr], settings: &Settings) -> Result<()> {
+    if settings.loopback_only {
+        ensure!(matches!(addresses, [address] if address.is_loopback()), "this cluster has only loopback addresses");
+        return Ok(());
+    }
     ensure!(
         matches!(addresses, [IpAddr::V4(_)] | [IpAddr::V4(_), IpAddr::V6(_)]),
         "a node needs one IPv4 address, and may have one IPv6 address"

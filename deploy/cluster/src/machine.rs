@@ -50,6 +50,11 @@ pub(super) fn default_address(peer: Option<IpAddr>, flag: &str) -> Result<IpAddr
     }
 }
 
+/// Linux serves all of 127.0.0.0/8, although it lists only one such address.
+pub(super) fn has_address(address: IpAddr) -> Result<bool> {
+    Ok(address.is_loopback() || local_addresses()?.contains(&address))
+}
+
 pub(super) fn local_addresses() -> Result<Vec<IpAddr>> {
     let addresses = getifaddrs().context("list the network interfaces")?.filter_map(|interface| interface.address);
     let ip = |address: nix::sys::socket::SockaddrStorage| {

@@ -24,6 +24,9 @@ pub struct Settings {
     pub vip: Option<Ipv4Addr>,
     /// Whether LoadBalancer Services get the nodes' addresses.
     pub load_balancer: bool,
+    /// Whether the servers share one machine, each on its own loopback address, as in a cluster with simulated nodes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub loopback_only: bool,
 }
 
 /// The immutable settings that are set explicitly on the command line. A field is `None` if its flag is not given.
@@ -42,6 +45,12 @@ pub struct Requested {
 }
 
 impl Settings {
+    /// Where the API of the server at `address` listens. On a machine of its own, it is also reachable at the VIP and 127.0.0.1.
+    #[must_use]
+    pub fn listen_address(&self, address: IpAddr) -> IpAddr {
+        if self.loopback_only { address } else { Ipv4Addr::UNSPECIFIED.into() }
+    }
+
     /// The address of the `kubernetes` Service.
     pub fn kubernetes_service(&self) -> Result<Ipv4Addr> {
         self.service_address(1)
@@ -96,6 +105,7 @@ pub(super) fn example() -> Settings {
         api_port: 6443,
         vip: Some(Ipv4Addr::new(192, 0, 2, 100)),
         load_balancer: true,
+        loopback_only: false,
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) fn needs_administrator(label: &str) -> bool {
 /// may have changed.
 pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let (client, spec) = (services::client(paths, spec)?, spec.clone());
-    let labelled = link::inside(&paths.link(), async move |_| {
+    let labelled = link::reach(paths, async move || {
         for object in client.list::<Value>(NODES, "", &ListParams::default()).await?.items {
             let metadata = &object["metadata"];
             let Some(node) = metadata["name"].as_str().and_then(|name| spec.node(name)) else { continue };
@@ -56,7 +56,7 @@ pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
 fn create_storage_class(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let client = services::client(paths, spec)?;
     let class = kontiki_cluster::default_storage_class();
-    let offered = link::inside(&paths.link(), async move |_| {
+    let offered = link::reach(paths, async move || {
         if client.list::<Value>(STORAGE_CLASSES, "", &ListParams::default()).await?.items.is_empty() {
             match client.create::<Value>(STORAGE_CLASSES, "", &class).await {
                 // A concurrent `up` of the same cluster may have created it.

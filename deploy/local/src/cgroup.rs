@@ -12,13 +12,20 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use kontiki_kubelet::mount_table::{self, MountInfo};
+use kontiki_kubelet::{
+    cgroups::{self, REQUIRED_CONTROLLERS},
+    mount_table::{self, MountInfo},
+};
+use kontiki_node::container_cgroup;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 
-use crate::{paths::Paths, systemd};
+use crate::{mode::Mode, paths::Paths, systemd::Manager};
+
+/// Where the hierarchies are mounted.
+pub(super) const MOUNT_POINT: &str = "/sys/fs/cgroup";
 
 /// How long killed processes may take to exit.
 const KILL_DEADLINE: Duration = Duration::from_secs(15);
@@ -48,7 +55,8 @@ impl Hierarchies {
         let mut found = Self::default();
         for mount in mounts {
             match mount.fs_type.as_str() {
-                "cgroup" => found.v1.push(mount.point),
+                // A rootless cluster mounts each hierarchy again, over the host's mount.
+                "cgroup" if !found.v1.contains(&mount.point) => found.v1.push(mount.point),
                 "cgroup2" if found.v2.is_none() => found.v2 = Some(mount.point),
                 _ => {}
             }
@@ -88,8 +96,14 @@ impl Cgroup {
     /// The cgroup of a whole cluster.
     #[must_use]
     pub fn cluster(paths: &Paths) -> Self {
-        let scope = systemd::is_booted().then(|| systemd::scope_cgroup(paths.name()));
-        Self { scope, unmanaged: paths.cgroup().into(), below: PathBuf::new() }
+        let scope = Manager::of(paths).map(|manager| manager.scope_cgroup(paths.name()));
+        let unmanaged = match (paths.mode(), &scope) {
+            (Mode::Root, None) => container_cgroup::path().join(paths.cgroup()),
+            // The host's `kontiki` cgroup is root's.
+            (Mode::Rootless, Some(scope)) => scope.clone(),
+            _ => paths.cgroup().into(),
+        };
+        Self { scope, unmanaged, below: PathBuf::new() }
     }
 
     /// The cgroup of a node and its pods.
@@ -104,7 +118,7 @@ impl Cgroup {
         Self::node(paths, node).child("system")
     }
 
-    fn child(mut self, name: &str) -> Self {
+    pub(super) fn child(mut self, name: &str) -> Self {
         self.below.push(name);
         self
     }
@@ -186,27 +200,44 @@ impl Cgroup {
 
     /// Kills every process in the cgroup and its descendants, and removes those cgroups.
     pub fn destroy(&self) -> Result<()> {
-        let (directories, deadline) = (self.directories()?, Instant::now() + KILL_DEADLINE);
-        loop {
-            let left = processes(&directories);
-            if left.is_empty() {
-                break;
-            }
-            if Instant::now() > deadline {
-                bail!("processes {left:?} of cgroup {} did not exit", self.path().display());
-            }
-            for pid in left {
-                // The process may have exited since it was listed.
-                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        let directories = self.directories()?;
+        kill_all(|| processes(&directories), &self.path())?;
+        let deadline = Instant::now() + KILL_DEADLINE;
         let mut cgroups = Vec::new();
         for directory in &directories {
             walk(directory, &mut |cgroup| cgroups.push(cgroup.to_owned()));
         }
         cgroups.iter().rev().try_for_each(|cgroup| remove_cgroup(cgroup, deadline))
     }
+}
+
+/// Kills the processes that `list` returns until there are none. `owner` names them in the error.
+pub(super) fn kill_all(list: impl Fn() -> BTreeSet<i32>, owner: &Path) -> Result<()> {
+    let deadline = Instant::now() + KILL_DEADLINE;
+    loop {
+        let left = list();
+        if left.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() > deadline {
+            bail!("processes {left:?} of {} did not exit", owner.display());
+        }
+        for pid in left {
+            // The process may have exited since it was listed.
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// The controllers that a cluster lacks, and without which it does not enforce the pods' limits of that resource.
+pub fn unenforced_limits(paths: &Paths) -> Vec<&'static str> {
+    let Some(manager) = Manager::of(paths).filter(|manager| *manager != Manager::System) else {
+        let hierarchies = cgroups::Hierarchies::detect("/").ok().filter(|_| !paths.is_simulated());
+        return hierarchies.iter().flat_map(|all| all.missing_controllers()).map(|missing| missing.name).collect();
+    };
+    let listed = fs::read_to_string(Path::new(MOUNT_POINT).join(manager.cgroup()).join("cgroup.controllers")).unwrap_or_default();
+    REQUIRED_CONTROLLERS.into_iter().filter(|name| listed.split_whitespace().all(|delegated| delegated != *name)).collect()
 }
 
 /// Moves the supervisor into its cgroup in the cluster's scope, so that it outlives the login session that started it.
@@ -225,8 +256,8 @@ pub(super) fn enter_as_supervisor(paths: &Paths) -> Result<()> {
 }
 
 /// Whether the cluster's systemd scope has processes, and therefore exists.
-pub(super) fn is_scope_populated(paths: &Paths) -> Result<bool> {
-    let scope = systemd::scope_cgroup(paths.name());
+pub(super) fn is_scope_populated(manager: Manager, paths: &Paths) -> Result<bool> {
+    let scope = manager.scope_cgroup(paths.name());
     let directories: Vec<PathBuf> = Hierarchies::mounted()?.roots().map(|root| root.join(&scope)).collect();
     Ok(!processes(&directories).is_empty())
 }
@@ -235,8 +266,10 @@ pub(super) fn is_scope_populated(paths: &Paths) -> Result<bool> {
 pub(super) fn remove_cluster(paths: &Paths) -> Result<()> {
     let cluster = Cgroup::cluster(paths);
     cluster.destroy()?;
-    if cluster.scope.is_some() {
-        systemd::stop_scope(paths.name())?;
+    match Manager::of(paths) {
+        Some(manager @ Manager::User(_)) => return manager.stop_scope(paths.name()),
+        Some(manager) => manager.stop_scope(paths.name())?,
+        None => {}
     }
     for root in Hierarchies::mounted()?.all() {
         // Remove the parent cgroup of all clusters. This fails harmlessly while another cluster uses it.

@@ -11,9 +11,11 @@ use anyhow::{Context, Result};
 use nix::{mount::umount, sys::signal::Signal};
 
 use crate::{
-    cgroup::{self, Cgroup},
-    faults, kubeconfig, link, lock, name_conflict, node_root,
+    cgroup, faults, kubeconfig, link, lock,
+    mode::{self, Mode},
+    name_conflict, node_root,
     paths::{DEFAULT_STATE, Paths},
+    process_set::ProcessSet,
     provision, salvage, shutdown, supervisor,
 };
 
@@ -45,21 +47,31 @@ pub enum Data {
 /// Stops a cluster and removes it.
 pub fn run(name: &str, data: Data) -> Result<Outcome> {
     let paths = Paths::new(name)?;
+    // Such a caller is not in a cluster's namespaces, and would look at root's cgroups.
+    if mode::user().is_some() && !paths.root().exists() {
+        return Ok(Outcome::NotFound);
+    }
     let left = remove(&paths, data)?;
-    remove_shared_directories(&paths);
+    if mode::user().is_none() {
+        remove_shared_directories(&paths);
+    }
     Ok(left)
 }
 
 fn remove(paths: &Paths, data: Data) -> Result<Outcome> {
     let _lock = lock::take(paths)?;
     name_conflict::check(paths)?;
-    let exists = paths.parts().iter().any(|part| part.exists()) || !Cgroup::cluster(paths).processes()?.is_empty();
+    let exists = paths.parts().iter().any(|part| part.exists()) || !ProcessSet::cluster(paths).processes()?.is_empty();
     let _agents = match data {
         Data::Keep { stop_timeout } => shutdown::stop_all_containers(paths, stop_timeout)?,
         Data::Delete => Vec::new(),
     };
     stop_supervisor(paths, SUPERVISOR_DEADLINE)?;
-    cgroup::remove_cluster(paths)?;
+    if paths.is_simulated() {
+        ProcessSet::cluster(paths).destroy()?;
+    } else {
+        cgroup::remove_cluster(paths)?;
+    }
     link::remove(&paths.link())?;
     node_root::clean_host(paths);
     let context = provision::read_spec(paths).map_or_else(|_| format!("kontiki-{}", paths.name()), |spec| spec.context());
@@ -77,7 +89,8 @@ fn remove_shared_directories(paths: &Paths) {
         let _ = Path::new(DEFAULT_STATE).ancestors().take(2).try_for_each(fs::remove_dir);
     }
     // Remove the network namespace directory if it is empty. `ip netns add` or the next `up` recreates and remounts it.
-    if let Some(namespaces) = paths.link().parent()
+    if paths.mode() == Mode::Root
+        && let Some(namespaces) = paths.link().parent()
         && fs::read_dir(namespaces).is_ok_and(|mut entries| entries.next().is_none())
         && umount(namespaces).is_ok()
     {

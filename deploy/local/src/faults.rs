@@ -23,13 +23,14 @@ use nix::{
 };
 
 use crate::{
-    cgroup::Cgroup,
     grace_period,
     link::{self, INTERFACE},
     name_conflict,
     paths::Paths,
+    process_set::ProcessSet,
     provision,
     shutdown::{self, Agent, Reason},
+    simulated,
     spec::Node,
 };
 
@@ -125,6 +126,8 @@ pub fn act_within(cluster: &str, node: &str, action: Action, stop_timeout: Durat
     match action {
         Action::Stop => stop(&paths, &node, Reason::Maintenance, stop_timeout),
         Action::Start => start(&paths, &node),
+        // Without a PID namespace, the node's other processes would survive its init.
+        Action::Kill if paths.is_simulated() => send_all(&paths, &node, Signal::SIGKILL),
         Action::Kill => send(init(&paths, &node)?, Signal::SIGKILL),
         Action::PowerCut => cut_power(&paths, &node),
         Action::RestartAgent => send_to(&paths, &node, &["agent"], Signal::SIGTERM),
@@ -143,8 +146,8 @@ pub fn act_within(cluster: &str, node: &str, action: Action, stop_timeout: Durat
 /// PID of a node's init, if the node is running.
 pub fn running(paths: &Paths, node: &Node) -> Option<i32> {
     let init = fs::read_to_string(paths.init_pid(&node.name)).ok()?.trim().parse().ok()?;
-    // PIDs are reused, so check that the process is in the node's cgroup.
-    Cgroup::system(paths, &node.name).processes().ok()?.contains(&init).then_some(init)
+    // PIDs are reused, so check that the process belongs to the node.
+    ProcessSet::system(paths, &node.name).contains(init).then_some(init)
 }
 
 /// Whether a process was paused.
@@ -199,11 +202,13 @@ fn cut_power(paths: &Paths, node: &Node) -> Result<()> {
     let init = init(paths, node)?;
     mark_stopped(paths, node)?;
     // Detach the link first, because the kernel closes the connections of a killed process.
-    if let Err(error) = link::detach(&paths.link(), &node.name) {
+    if !paths.is_simulated()
+        && let Err(error) = link::detach(&paths.link(), &node.name)
+    {
         return remove_if_exists(&paths.stopped(&node.name)).and(Err(error));
     }
     send(init, Signal::SIGKILL)?;
-    Cgroup::node(paths, &node.name).destroy()
+    ProcessSet::node(paths, &node.name).destroy()
 }
 
 /// The network namespace of a running node.
@@ -234,9 +239,10 @@ pub(super) fn send(pid: i32, signal: Signal) -> Result<()> {
 pub(super) fn own_processes(paths: &Paths, node: &Node, subcommands: &[&str]) -> Result<Vec<i32>> {
     let is_ours = |pid: &i32| {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split('\0').nth(1).is_some_and(|word| subcommands.contains(&word))
+        let subcommand = line.split('\0').nth(1).map(|word| if word == simulated::SUBCOMMAND { "agent" } else { word });
+        subcommand.is_some_and(|word| subcommands.contains(&word))
     };
-    Ok(Cgroup::system(paths, &node.name).processes()?.into_iter().filter(is_ours).collect())
+    Ok(ProcessSet::system(paths, &node.name).processes()?.into_iter().filter(is_ours).collect())
 }
 
 fn send_to(paths: &Paths, node: &Node, subcommands: &[&str], signal: Signal) -> Result<()> {
@@ -248,7 +254,7 @@ fn send_to(paths: &Paths, node: &Node, subcommands: &[&str], signal: Signal) -> 
 }
 
 fn send_all(paths: &Paths, node: &Node, signal: Signal) -> Result<()> {
-    let processes = Cgroup::node(paths, &node.name).processes()?;
+    let processes = ProcessSet::node(paths, &node.name).processes()?;
     if processes.is_empty() {
         bail!("{} is not running", node.name);
     }
@@ -280,6 +286,9 @@ fn rules(inbound: &str, outbound: &str) -> String {
 }
 
 fn in_network(paths: &Paths, node: &Node, rules: String) -> Result<()> {
+    if paths.is_simulated() {
+        bail!("cluster {} has simulated nodes, which share this machine's network; use `kontiki node pause`", paths.name());
+    }
     let namespace = network_namespace(paths, node)?;
     on_thread(move || {
         let namespace = File::open(&namespace).with_context(|| format!("open {}", namespace.display()))?;

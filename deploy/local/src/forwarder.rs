@@ -5,13 +5,12 @@
 //! to that thread as they are. API connections are passed on from there to the server's own process.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use futures::{StreamExt, stream::FuturesUnordered};
 use kontiki_client::Client;
 use tokio::{
@@ -28,11 +27,11 @@ use crate::{
         handover::Handover,
         load_balancer::Range,
         probe::Probe,
-        services::{ForwardedPort, ForwardedPorts, Protocol},
+        services::ForwardedPorts,
     },
     link,
     paths::Paths,
-    spec::{API_PORT, ClusterSpec},
+    spec::ClusterSpec,
 };
 
 mod backends;
@@ -43,6 +42,7 @@ pub(super) mod load_balancer;
 mod localhost;
 mod owners;
 pub mod probe;
+pub(super) mod service_ports;
 pub mod services;
 
 /// Interval between readiness probes of each server.
@@ -56,8 +56,6 @@ const READY_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a server may be unready, while another is ready, before its connections are closed. Its clients then reconnect to a
 /// ready server instead of hanging on a paused or partitioned one.
 const LOST_AFTER: Duration = Duration::from_secs(2);
-/// Retry interval for binding a port that is in use.
-const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Capacity of the channels that pass accepted connections and UDP listeners to the link thread.
 const PENDING_MAX: usize = 256;
 /// Listen backlog; the default of `net.core.somaxconn`.
@@ -104,6 +102,18 @@ fn listen_at(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
+/// The addresses besides 127.0.0.1 on which `--listen` publishes ports. A wildcard is expanded, because a listener on it would
+/// exclude those on the LoadBalancer addresses.
+fn public_addresses(listen: Option<IpAddr>) -> Vec<IpAddr> {
+    let mut addresses: Vec<IpAddr> = listen.into_iter().collect();
+    if listen.is_some_and(|address| address.is_unspecified()) {
+        let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+        addresses = interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip().into())).collect();
+    }
+    addresses.retain(|address| *address != Ipv4Addr::LOCALHOST);
+    addresses
+}
+
 /// Bound host sockets and their targets.
 pub struct Listeners {
     tcp: Vec<(TcpListener, Target)>,
@@ -112,8 +122,13 @@ pub struct Listeners {
 
 /// Binds the API's port and the ports that are mapped to single nodes. Fails if one is in use.
 pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
-    let address = SocketAddr::from((spec.settings.api_address, spec.port));
-    let api = listen_at(address).with_context(|| format!("listen on {address}: choose another port with --port"))?;
+    let address = SocketAddr::from((spec.listen.unwrap_or(spec.settings.api_address), spec.port));
+    let api = listen_at(address).map_err(|error| match error.kind() {
+        std::io::ErrorKind::AddrNotAvailable => {
+            anyhow!("this machine lacks the address {}: set --listen to another", address.ip())
+        }
+        _ => anyhow!(error).context(format!("listen on {address}: choose another port with --port")),
+    })?;
     let mut listeners = Listeners { tcp: vec![(api, Target::Api)], udp: Vec::new() };
     // Only the initial nodes have port mappings. A node that is removed and added again keeps them.
     for node in spec.initial_nodes() {
@@ -138,19 +153,26 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
     let mapped = listeners.udp.into_iter().map(|(socket, node)| UdpListener::to_node(socket, node, cancel.clone())).collect();
     let (entrances_sender, entrances) = watch::channel(ForwardedPorts::default());
     let (served_sender, served) = watch::channel(ingress::Served::new());
-    let ingress = tokio::spawn(ingress::listen(paths.clone(), served.clone(), entrances.clone(), sender.clone()));
-    let (path, spec, paths, stop) = (paths.link(), specs.borrow().clone(), paths.clone(), cancel.clone());
+    let public = public_addresses(specs.borrow().listen);
+    let ingress = tokio::spawn(ingress::listen(paths.clone(), public.clone(), served.clone(), entrances.clone(), sender.clone()));
+    let channels = service_ports::LinkChannels { connections: sender.clone(), udp_listeners: doors_sender };
+    let service_ports = tokio::spawn(service_ports::listen(paths.clone(), entrances.clone(), channels, cancel.clone()));
+    let (spec, paths, stop) = (specs.borrow().clone(), paths.clone(), cancel.clone());
     let (known, (places_sender, places)) = (entrances.clone(), watch::channel(Arc::new(Backends::of(&paths, &spec))));
     let link = tokio::task::spawn_blocking(move || {
-        let result = link::inside(&path, async move |_| {
+        let result = link::reach(&paths.clone(), async move || {
             let transport = services::transport(&paths, spec.api_servers())?;
             let client = Client::new(transport.clone(), services::USER_AGENT);
             let members = backends::follow(&paths, specs, places_sender, &transport);
             let members = async { stop.run_until_cancelled(members).await.unwrap_or(Ok(())) };
             let nodes = ingress::watch_nodes(client.clone(), served_sender, stop.clone());
-            let follow = services::watch_services(&paths, client, Range { api_port: spec.port }, entrances_sender, stop.clone());
+            let follow =
+                services::watch_services(&paths, client, Range { api_port: spec.port }, &public, entrances_sender, stop.clone());
             let follow = async {
-                tokio::join!(follow, nodes);
+                // No Service of a simulated cluster responds, so none gets a port of the host.
+                if !paths.is_simulated() {
+                    tokio::join!(follow, nodes);
+                }
                 anyhow::Ok(())
             };
             let datagrams = datagrams::serve(mapped, doors, places.clone(), known.clone(), stop.clone());
@@ -163,81 +185,8 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
     });
     let begin = |(listener, target)| tokio::spawn(accept(listener, target, sender.clone(), cancel.clone()));
     let mut tasks: Vec<_> = listeners.tcp.into_iter().map(begin).collect();
-    tasks.extend([
-        link,
-        ingress,
-        tokio::spawn(listen_for_services(
-            entrances,
-            LinkChannels { connections: sender, udp_listeners: doors_sender },
-            cancel.clone(),
-        )),
-    ]);
+    tasks.extend([link, ingress, service_ports]);
     Forwarder { tasks }
-}
-
-/// Channels to the link thread.
-struct LinkChannels {
-    connections: mpsc::Sender<Accepted>,
-    udp_listeners: mpsc::Sender<UdpListener>,
-}
-
-impl LinkChannels {
-    /// Listens on a Service port until `stop` is cancelled.
-    fn open(&self, entrance: ForwardedPort, stop: CancellationToken) -> std::io::Result<()> {
-        let ForwardedPort { protocol, address, node_port } = entrance;
-        match protocol {
-            Protocol::Tcp => {
-                let listener = listen_at(address)?;
-                tokio::spawn(accept(listener, Target::NodePort(node_port), self.connections.clone(), stop));
-                Ok(())
-            }
-            Protocol::Udp => {
-                let door = UdpListener::open(address, node_port, stop)?;
-                self.udp_listeners
-                    .try_send(door)
-                    .map_err(|_| std::io::Error::other("too many UDP ports are being opened at once"))
-            }
-        }
-    }
-}
-
-/// Maintains a listener for each Service port. Retries ports that are in use until they are free.
-async fn listen_for_services(mut entrances: watch::Receiver<ForwardedPorts>, inward: LinkChannels, cancel: CancellationToken) {
-    let mut listening: BTreeMap<ForwardedPort, CancellationToken> = BTreeMap::new();
-    let mut taken: BTreeSet<ForwardedPort> = BTreeSet::new();
-    loop {
-        let wanted = entrances.borrow_and_update().all.clone();
-        listening.retain(|entrance, stop| {
-            let keep = wanted.contains(entrance);
-            if !keep {
-                stop.cancel();
-            }
-            keep
-        });
-        taken.retain(|entrance| wanted.contains(entrance));
-        for entrance in wanted {
-            if listening.contains_key(&entrance) {
-                continue;
-            }
-            let stop = cancel.child_token();
-            match inward.open(entrance, stop.clone()) {
-                Ok(()) => {
-                    listening.insert(entrance, stop);
-                    taken.remove(&entrance);
-                }
-                Err(error) => {
-                    if taken.insert(entrance) {
-                        tracing::warn!(address = %entrance.address, %error, "cannot listen on a Service port; retrying");
-                    }
-                }
-            }
-        }
-        tokio::select! {
-            changed = entrances.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(BIND_RETRY_INTERVAL), if !taken.is_empty() => {}
-            () = cancel.cancelled() => return,
-        }
-    }
 }
 
 /// Accepts connections in the host's network namespace.
@@ -299,8 +248,9 @@ async fn connect_all(
 /// Probes all servers periodically. The probes run concurrently, so that their timeouts do not add up.
 async fn probe_all(probe: Probe, places: &CurrentBackends, ready: watch::Sender<Ready>, cancel: CancellationToken) {
     loop {
-        let servers = places.borrow().servers.clone();
-        let answers = servers.iter().map(|server| probe.is_ready(SocketAddr::from((*server, API_PORT))));
+        let current = Arc::clone(&places.borrow());
+        let servers = &current.servers;
+        let answers = servers.iter().map(|server| probe.is_ready(SocketAddr::from((*server, current.api_port))));
         let answers = futures::future::join_all(answers).await;
         let now: Vec<_> = servers.iter().zip(answers).filter(|(_, is_ready)| *is_ready).map(|(server, _)| *server).collect();
         ready.send_if_modified(|before| {
@@ -353,7 +303,8 @@ async fn forward_to_server(client: std::net::TcpStream, mut ready: watch::Receiv
         }
     }
     // No server accepted the handover; fall back to proxying over TCP.
-    let Some(far) = connect_first(servers.into_iter().map(|server| SocketAddr::from((server, API_PORT))).collect()).await else {
+    let Some(far) = connect_first(servers.into_iter().map(|server| SocketAddr::from((server, places.api_port))).collect()).await
+    else {
         return;
     };
     let server = far.peer_addr().map(|address| address.ip());

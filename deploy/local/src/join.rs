@@ -24,7 +24,7 @@ pub(super) fn operate<T: Send + 'static>(
     operation: impl AsyncFnOnce(Cluster) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let kubeconfig = paths.admin_kubeconfig(&server.name);
-    link::inside(&paths.link(), async move |_| operation(Cluster::open(Some(&kubeconfig))?).await)
+    link::reach(paths, async move || operation(Cluster::open(Some(&kubeconfig))?).await)
 }
 
 /// The directory that holds a node's `node.json` and `pki`: `server` on a server node, and `agent` on an agent node.
@@ -38,7 +38,12 @@ pub(super) fn kubelet_certificate(paths: &Paths, server: &Node) -> PathBuf {
 }
 
 pub(super) fn has_joined(paths: &Paths, node: &Node) -> bool {
-    state_directory(paths, node).join("node.json").exists()
+    is_simulated_agent(paths, node) || state_directory(paths, node).join("node.json").exists()
+}
+
+/// A simulated agent has the supervisor's credentials instead of joining.
+fn is_simulated_agent(paths: &Paths, node: &Node) -> bool {
+    paths.is_simulated() && node.role == Role::Agent
 }
 
 /// The server through which `node` joins, or `None` if `node` creates the cluster.
@@ -112,7 +117,7 @@ pub(super) fn delete_tokens(paths: &Paths, server: &Node, nodes: &[Node]) -> Res
 pub(super) fn assign_names(paths: &Paths, spec: &ClusterSpec, server: &Node, nodes: Vec<Node>) -> Result<()> {
     // Skip an agent that has a token but has not joined yet: it claims its own name when it joins.
     let is_settled = |node: &Node| node.role == Role::Agent && (has_joined(paths, node) || !has_token(paths, node));
-    for agent in nodes.into_iter().filter(|node| spec.formation == Formation::Join && is_settled(node)) {
+    for agent in nodes.into_iter().filter(|node| spec.formation == Formation::Join && !paths.is_simulated() && is_settled(node)) {
         let directory = state_directory(paths, &agent);
         operate(paths, server, async move |cluster| cluster.assign_name(&agent.name, agent.address.into(), &directory).await)?;
     }

@@ -67,6 +67,8 @@ impl KindCluster {
     #[must_use]
     pub fn request(&self) -> Request {
         Request {
+            listen: None,
+            tls_sans: Vec::new(),
             servers: Some(self.servers),
             agents: Some(self.agents),
             max_agents: None,

@@ -105,7 +105,8 @@ fn change(path: &Path, deadline: Duration, change: impl FnOnce(&mut Document) ->
 
 /// The file's owner. A new file belongs to the user who invoked sudo, so that their kubectl can read it.
 fn owner(file: &Path) -> Owner {
-    let number = |name: &str| std::env::var(name).ok()?.parse().ok();
+    // After `sudo -u USER`, these variables name someone else.
+    let number = |name: &str| std::env::var(name).ok().filter(|_| crate::mode::user().is_none())?.parse().ok();
     match fs::metadata(file) {
         Ok(found) => (found.uid(), found.gid()),
         Err(_) => number("SUDO_UID").zip(number("SUDO_GID")).unwrap_or_else(|| (geteuid().as_raw(), getegid().as_raw())),

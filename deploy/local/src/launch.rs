@@ -30,26 +30,10 @@ pub fn this_program() -> PathBuf {
 pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCode> {
     open_files.map_or(Ok(()), open_files::lower).context("set the node's open file limit")?;
     let paths = Paths::new(cluster)?;
-    let mut cgroup_root = Cgroup::node(&paths, node).path();
-    if Hierarchies::mounted()?.unified().is_some() {
-        // The kubelet and libcontainer enable controllers from the root cgroup down, so make the node's cgroup the root of a new
-        // cgroup namespace.
-        Cgroup::node(&paths, node).enter()?;
-        unshare(CloneFlags::CLONE_NEWCGROUP).context("create the node's cgroup namespace")?;
-        cgroup_root = PathBuf::from("/");
-    }
-    Cgroup::system(&paths, node).enter()?;
-    unshare(
-        CloneFlags::CLONE_NEWNS
-            | CloneFlags::CLONE_NEWUTS
-            | CloneFlags::CLONE_NEWIPC
-            | CloneFlags::CLONE_NEWNET
-            | CloneFlags::CLONE_NEWPID,
-    )
-    .context("create the node's namespaces (needs root)")?;
+    let cgroup_root = (!paths.is_simulated()).then(|| isolate(&paths, node)).transpose()?;
     let mut init = Command::new(this_program())
-        .args(["node-init", "--cluster", cluster, "--node", node, "--cgroup-root"])
-        .arg(cgroup_root)
+        .args(["node-init", "--cluster", cluster, "--node", node])
+        .args(cgroup_root.map(|root| format!("--cgroup-root={}", root.display())))
         .spawn()
         .context("start the node's init")?;
     if let Err(error) = write_atomically(&paths.init_pid(node), init.id().to_string().as_bytes(), PUBLIC) {
@@ -60,4 +44,26 @@ pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCod
     let status = init.wait().context("wait for the node's init")?;
     let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
     Ok(ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
+}
+
+/// Enters the node's cgroup and creates its namespaces. Returns the path of that cgroup as the node sees it.
+fn isolate(paths: &Paths, node: &str) -> Result<PathBuf> {
+    let mut cgroup_root = Cgroup::node(paths, node).path();
+    if Hierarchies::mounted()?.unified().is_some() {
+        // The kubelet and libcontainer enable controllers from the root cgroup down, so make the node's cgroup the root of a new
+        // cgroup namespace.
+        Cgroup::node(paths, node).enter()?;
+        unshare(CloneFlags::CLONE_NEWCGROUP).context("create the node's cgroup namespace")?;
+        cgroup_root = PathBuf::from("/");
+    }
+    Cgroup::system(paths, node).enter()?;
+    unshare(
+        CloneFlags::CLONE_NEWNS
+            | CloneFlags::CLONE_NEWUTS
+            | CloneFlags::CLONE_NEWIPC
+            | CloneFlags::CLONE_NEWNET
+            | CloneFlags::CLONE_NEWPID,
+    )
+    .context("create the node's namespaces")?;
+    Ok(cgroup_root)
 }

@@ -8,6 +8,9 @@
 //! each node through [`launch`] (joins the node's [`cgroup`], creates its namespaces) and [`node_init`] (PID 1: mounts, address,
 //! processes). The [`forwarder`] proxies 127.0.0.1 to a ready server, and [`egress`] carries outbound traffic.
 //!
+//! A cluster has a [`mode`]. [`access`] prepares a command for it: [`rootless`] enters an ordinary user's namespaces, and a
+//! [`simulated`] cluster has neither namespaces nor cgroups.
+//!
 //! Nodes [`join`] with tokens, as real machines do, and [`membership`] adds and removes them later, also for
 //! the cluster autoscaler ([`autoscaling`]).
 //!
@@ -18,6 +21,7 @@
 //! (processes, cgroups, the link namespace, files) is named after it.
 #![deny(clippy::print_stdout, reason = "it panics when the reader has exited; use kontiki_host::output")]
 
+pub mod access;
 mod addons;
 pub mod autoscaling;
 pub mod cgroup;
@@ -28,6 +32,7 @@ mod credentials;
 pub mod down;
 pub mod egress;
 pub mod faults;
+pub mod foreground;
 pub mod forwarder;
 mod grace_period;
 pub mod images;
@@ -39,21 +44,24 @@ pub mod link;
 pub mod list;
 pub mod lock;
 pub mod membership;
+pub mod mode;
 mod name_conflict;
 pub mod node_init;
 mod node_root;
 pub mod paths;
+mod pid_file;
+mod process_set;
 pub mod processes;
 pub mod provision;
 mod readiness;
 pub mod restore;
+pub mod rootless;
 mod salvage;
 mod shutdown;
+pub mod simulated;
 pub mod spec;
 pub mod status;
 pub mod supervisor;
 mod systemd;
 pub mod up;
 mod upgrade;
-
-pub use kontiki_node::preflight::require_root;

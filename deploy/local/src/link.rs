@@ -20,7 +20,11 @@ use nix::{
 };
 use rtnetlink::{LinkBridge, LinkUnspec, LinkVeth};
 
-use crate::spec::{IpFamily, LINK_ADDRESS, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6};
+use crate::{
+    mode,
+    paths::Paths,
+    spec::{IpFamily, LINK_ADDRESS, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6},
+};
 
 /// Name of the bridge in the link namespace.
 pub const BRIDGE: &str = "nodes";
@@ -43,6 +47,20 @@ fn shorten_neighbour_retry(interface: &str, ip_family: IpFamily) {
             tracing::info!(setting, %error, "cannot shorten the ARP retry; nodes may take a second longer to connect");
         }
     }
+}
+
+/// Runs `work` where it reaches the cluster's nodes: in the link namespace, or for a simulated cluster on the host. Blocks.
+pub fn reach<T: Send + 'static>(paths: &Paths, work: impl AsyncFnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    if paths.is_simulated() {
+        on_thread(move || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work()))
+    } else {
+        inside(&paths.link(), async move |_| work().await)
+    }
+}
+
+/// Whether [`reach`] is possible.
+pub fn is_up(paths: &Paths) -> bool {
+    paths.is_simulated() || is_pinned(&paths.link())
 }
 
 /// Checks that the kernel supports the IP family.
@@ -114,7 +132,9 @@ fn share(directory: &Path) -> Result<()> {
 fn pin(path: &Path) -> Result<()> {
     let directory = path.parent().context("the namespace's path has no directory")?;
     fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
-    share(directory)?;
+    if mode::user().is_none() {
+        share(directory)?;
+    }
     File::create(path).with_context(|| format!("create {}", path.display()))?;
     let path = path.to_owned();
     on_thread(move || {

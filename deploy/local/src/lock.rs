@@ -30,13 +30,21 @@ pub fn take(paths: &Paths) -> Result<Lock> {
     take_within(paths, DEADLINE)
 }
 
+/// Acquires the lock under which a rootless cluster's namespaces are created.
+pub(crate) fn take_for_namespaces(paths: &Paths) -> Result<Lock> {
+    take_file(paths.lock().with_extension("namespaces_lock"), DEADLINE)
+}
+
 /// Acquires the cluster's lock if it is free.
 pub(crate) fn try_take(paths: &Paths) -> Option<Lock> {
     take_within(paths, Duration::ZERO).ok()
 }
 
 fn take_within(paths: &Paths, deadline: Duration) -> Result<Lock> {
-    let path = paths.lock();
+    take_file(paths.lock(), deadline)
+}
+
+fn take_file(path: PathBuf, deadline: Duration) -> Result<Lock> {
     let directory = path.parent().context("the lock file has no parent directory")?;
     let end = Instant::now() + deadline;
     loop {

@@ -15,12 +15,11 @@ use kontiki_host::{
 };
 
 use crate::{
-    addons,
-    cgroup::Cgroup,
-    faults, images, join,
+    addons, faults, images, join,
     lock::{self, Lock},
     name_conflict,
     paths::Paths,
+    process_set::ProcessSet,
     provision,
     readiness::Waiter,
     salvage,
@@ -175,7 +174,7 @@ impl Change {
         }
         fs::create_dir_all(paths.node(&node.name)).with_context(|| format!("create the directory of {}", node.name))?;
         faults::stop(paths, node, Reason::Maintenance, stop_timeout)?;
-        Cgroup::node(paths, &node.name).destroy()?;
+        ProcessSet::node(paths, &node.name).destroy()?;
         let name = node.name.clone();
         let released = join::operate(paths, &server, async move |cluster| cluster.release_name(&name).await);
         released.with_context(|| format!("{} is stopped, but its Node was not deleted; run the command again", node.name))?;
@@ -190,7 +189,7 @@ impl Change {
     fn wait_for_server_discovery(&self, remaining: &ClusterSpec) -> Result<()> {
         let servers: Vec<IpAddr> = remaining.server_nodes().iter().map(|server| server.address.into()).collect();
         let end = Instant::now() + LEARN_DEADLINE;
-        for agent in remaining.nodes().iter().filter(|node| node.role == Role::Agent) {
+        for agent in remaining.nodes().iter().filter(|node| node.role == Role::Agent && !self.paths.is_simulated()) {
             while faults::running(&self.paths, agent).is_some() {
                 let known = kontiki_cluster::operator::nodes::known_servers(&join::state_directory(&self.paths, agent))?;
                 if known.iter().any(|server| servers.contains(server)) {

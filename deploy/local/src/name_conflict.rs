@@ -5,9 +5,7 @@
 
 use std::{
     collections::BTreeSet,
-    ffi::OsStr,
     fs,
-    os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
 };
 
@@ -16,7 +14,7 @@ use anyhow::{Result, bail};
 use crate::{
     faults,
     paths::{Paths, STATE},
-    provision, supervisor,
+    process_set, provision, supervisor,
 };
 
 /// Fails if a cluster of this name is running from another state directory. Succeeds if both are running, so that they can still
@@ -46,10 +44,7 @@ fn state_directory_of(process: &Path, name: &str) -> Option<PathBuf> {
     if !line.split('\0').skip(2).take(2).eq(["--cluster", name]) {
         return None;
     }
-    let environment = fs::read(process.join("environ")).ok()?;
-    let start = format!("{STATE}=");
-    let directory = environment.split(|byte| *byte == 0).find_map(|variable| variable.strip_prefix(start.as_bytes()))?;
-    Some(PathBuf::from(OsStr::from_bytes(directory)))
+    process_set::variable(process, STATE)
 }
 
 /// Whether a cluster is running according to its own files. If its directory is gone, its leftover processes do not count as a

@@ -30,9 +30,11 @@ use nix::{
 use crate::{
     containerd::{self, NodeSetup},
     crash_loop::{self, Backoff},
-    egress, grace_period, join, link, node_root,
+    egress, grace_period, join,
+    launch::this_program,
+    link, node_root,
     paths::Paths,
-    provision,
+    provision, simulated,
     spec::{ClusterSpec, IpFamily, Mount, Node, Runtime},
 };
 
@@ -112,7 +114,9 @@ pub fn run(options: Options) -> Result<ExitCode> {
     let spec = provision::read_spec(&paths)?;
     let node = spec.node(&node).with_context(|| format!("cluster {cluster} has no node {node}"))?;
     let machine = Machine { paths, spec, node, cgroup_root };
-    prepare(&machine, &setting_mounts)?;
+    if !machine.paths.is_simulated() {
+        prepare(&machine, &setting_mounts)?;
+    }
     let mut signals = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT] {
         signals.add(signal);
@@ -231,14 +235,18 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
     let Machine { paths, spec, node, cgroup_root } = machine;
     let log = open_log(&paths.node_log(&node.name, name))?;
     let errors = log.try_clone().context("duplicate the log's file descriptor")?;
-    let mut command = Command::new(PROGRAM);
-    egress::configure_process(spec, name, &mut command);
+    let mut command = Command::new(if paths.is_simulated() { this_program() } else { PROGRAM.into() });
+    if !paths.is_simulated() {
+        egress::configure_process(spec, name, &mut command);
+    }
     for variable in HIDDEN_VARIABLES {
         command.env_remove(variable);
     }
     if CONTAINERD.contains(&name) {
         command.args(["node-containerd", "--cluster", paths.name(), "--node", &node.name]);
         command.args((name == containerd::IMPORT_PROCESS).then_some("--load-images"));
+    } else if name == AGENT && paths.is_simulated() {
+        command.args([simulated::SUBCOMMAND, "--cluster", paths.name(), "--node", &node.name]);
     } else {
         command.arg(name).arg("--config").arg(paths.node_etc(&node.name).join(format!("{name}.yaml")));
     }
@@ -252,7 +260,7 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
         .stdout(log)
         .stderr(errors)
         .spawn()
-        .with_context(|| format!("start {PROGRAM}"))
+        .with_context(|| format!("start the {name}"))
 }
 
 /// Reaps exited processes: the init's own children and orphans that were reparented to PID 1.

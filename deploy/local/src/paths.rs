@@ -7,7 +7,10 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use crate::spec::check_name;
+use crate::{
+    mode::{self, Mode},
+    spec::check_name,
+};
 
 /// The kernel's limit on the length of a Unix socket path.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
@@ -15,10 +18,10 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 /// Environment variable that overrides the state directory.
 pub const STATE: &str = "KONTIKI_STATE";
 
-/// Directory of all local clusters unless [`STATE`] is set.
+/// Directory of root's local clusters unless [`STATE`] is set.
 pub const DEFAULT_STATE: &str = "/var/lib/kontiki/clusters";
 
-/// The directory of all local clusters; [`STATE`] overrides it.
+/// The directory of the caller's local clusters; [`STATE`] overrides it.
 pub fn state_root() -> Result<PathBuf> {
     state_root_of(std::env::var_os(STATE))
 }
@@ -27,8 +30,25 @@ pub fn state_root() -> Result<PathBuf> {
 fn state_root_of(variable: Option<OsString>) -> Result<PathBuf> {
     match variable.filter(|path| !path.is_empty()) {
         Some(path) => std::path::absolute(&path).with_context(|| format!("{STATE} {}", path.display())),
+        None if mode::user().is_some() => user_state_root(),
         None => Ok(DEFAULT_STATE.into()),
     }
+}
+
+/// A cluster holds volumes, so it is data in the sense of the XDG Base Directory Specification.
+fn user_state_root() -> Result<PathBuf> {
+    let absolute = |variable: &str| std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
+    let data = absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(".local/share")));
+    Ok(data
+        .with_context(|| format!("neither XDG_DATA_HOME nor HOME is set: set {STATE} to a directory"))?
+        .join("kontiki/clusters"))
+}
+
+/// The directories in which a cluster is looked up: the caller's, and for an ordinary user then root's.
+pub fn state_roots() -> Result<Vec<PathBuf>> {
+    let is_default = std::env::var_os(STATE).is_none_or(|path| path.is_empty());
+    let of_root = (is_default && mode::user().is_some()).then(|| DEFAULT_STATE.into());
+    Ok([state_root()?].into_iter().chain(of_root).collect())
 }
 
 /// The directories and files of one cluster.
@@ -36,21 +56,61 @@ fn state_root_of(variable: Option<OsString>) -> Result<PathBuf> {
 pub struct Paths {
     root: PathBuf,
     name: String,
+    mode: Mode,
 }
 
 impl Paths {
     /// Fails for an invalid cluster name. An empty name or `..` would resolve to unrelated files, which `kontiki down` would
     /// delete.
     pub fn new(name: &str) -> Result<Self> {
-        Self::below(&state_root()?, name)
+        let mut found = state_roots()?.iter().map(|directory| Self::below(directory, name)).collect::<Result<Vec<_>>>()?;
+        let existing = found.iter().position(|paths| paths.spec().exists());
+        Ok(found.swap_remove(existing.unwrap_or(0)))
     }
 
     /// Like [`Self::new`], in the given state directory.
     pub fn below(directory: &Path, name: &str) -> Result<Self> {
-        match check_name(name) {
-            Ok(()) => Ok(Self { root: directory.join(name), name: name.to_owned() }),
-            Err(error) => bail!(error),
+        if let Err(error) = check_name(name) {
+            bail!(error);
         }
+        let paths = Self { root: directory.join(name), name: name.to_owned(), mode: Mode::Root };
+        let unrecorded = if paths.spec().exists() { Mode::Root } else { Mode::of_caller() };
+        Ok(Self { mode: Mode::read(&paths.mode_file()).unwrap_or(unrecorded), ..paths })
+    }
+
+    /// The mode of the cluster, or that which a new one would have.
+    #[must_use]
+    pub const fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    #[must_use]
+    pub fn is_simulated(&self) -> bool {
+        self.mode == Mode::Simulated
+    }
+
+    /// The paths of a cluster that is about to be created, with or without simulated nodes.
+    #[must_use]
+    pub fn for_new_cluster(self, is_simulated: bool) -> Self {
+        Self { mode: if is_simulated { Mode::Simulated } else { Mode::of_caller() }, ..self }
+    }
+
+    /// The state directory that contains the cluster's directory.
+    #[must_use]
+    pub fn state_root(&self) -> &Path {
+        self.root.parent().unwrap_or(&self.root)
+    }
+
+    /// File that records the cluster's [`Mode`].
+    #[must_use]
+    pub fn mode_file(&self) -> PathBuf {
+        self.root.join("mode")
+    }
+
+    /// The locked PID file of the process that keeps a rootless cluster's namespaces.
+    #[must_use]
+    pub fn holder_lock(&self) -> PathBuf {
+        self.root.join("namespaces.pid")
     }
 
     #[must_use]
@@ -66,7 +126,7 @@ impl Paths {
 
     /// The entries of the cluster's directory in deletion order: derived files before their sources.
     #[must_use]
-    pub fn parts(&self) -> [PathBuf; 12] {
+    pub fn parts(&self) -> [PathBuf; 15] {
         [
             self.nodes(),
             self.kept(),
@@ -75,11 +135,14 @@ impl Paths {
             self.pki(),
             self.created_mount_points(),
             self.ingress_ports(),
+            self.closed_ports(),
             self.localhost_owners(),
             self.chaos_lock(),
             self.supervisor_log(),
             self.supervisor_lock(),
+            self.holder_lock(),
             self.spec(),
+            self.mode_file(),
         ]
     }
 
@@ -99,6 +162,12 @@ impl Paths {
     #[must_use]
     pub fn ingress_ports(&self) -> PathBuf {
         self.root.join("ingress-ports.json")
+    }
+
+    /// The Service ports that the supervisor cannot open on the host.
+    #[must_use]
+    pub fn closed_ports(&self) -> PathBuf {
+        self.root.join("closed-ports.json")
     }
 
     /// The volumes of removed nodes, and the servers' data from before a restore.
@@ -256,10 +325,13 @@ impl Paths {
         self.node(node).join("stopped")
     }
 
-    /// The link namespace, pinned where `ip netns` looks for it.
+    /// The link namespace. Root pins it where `ip netns` looks for it.
     #[must_use]
     pub fn link(&self) -> PathBuf {
-        Path::new("/run/netns").join(format!("kontiki-{}", self.name))
+        match self.mode {
+            Mode::Root => Path::new("/run/netns").join(format!("kontiki-{}", self.name)),
+            Mode::Rootless | Mode::Simulated => self.root.join("link"),
+        }
     }
 
     /// cgroup of the cluster on a host without systemd, relative to a hierarchy's root.

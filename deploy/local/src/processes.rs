@@ -1,7 +1,5 @@
 //! The state of a local cluster as observed from the host: the nodes' processes, and the servers' readiness.
 
-use std::net::SocketAddr;
-
 use anyhow::Result;
 use kontiki_client::Client;
 use kontiki_cluster::status::Process;
@@ -13,7 +11,7 @@ use crate::{
     link,
     paths::Paths,
     provision,
-    spec::{API_PORT, Node, Role},
+    spec::{Node, Role},
     supervisor,
 };
 
@@ -22,15 +20,15 @@ pub fn observe(cluster: &str) -> Result<Processes> {
     let paths = Paths::new(cluster)?;
     let observe = |node: Node| ObservedNode {
         process: process(&paths, &node),
-        api: (node.role == Role::Server).then_some(SocketAddr::from((node.address, API_PORT))),
+        api: (node.role == Role::Server).then_some(node.api_address()),
         name: node.name,
         api_ready: false,
         cannot_decrypt: false,
     };
     let mut nodes: Vec<_> = provision::read_spec(&paths)?.nodes().into_iter().map(observe).collect();
-    if link::is_pinned(&paths.link()) {
+    if link::is_up(&paths) {
         let probe = Probe::new(&paths)?;
-        nodes = link::inside(&paths.link(), async move |_| {
+        nodes = link::reach(&paths, async move || {
             let servers = nodes.iter_mut().filter(|one| one.process == Process::Running);
             let probes = servers.map(async |server| {
                 let Some(address) = server.api else { return };
@@ -51,7 +49,7 @@ pub fn query<T: Send + 'static>(host: &Processes, read: impl AsyncFnOnce(Client)
         host.servers().filter(|server| server.api_ready).filter_map(|server| Some(format!("https://{}", server.api?))).collect();
     anyhow::ensure!(!ready.is_empty(), "no API server responds");
     let client = services::client_of(&paths, ready)?;
-    link::inside(&paths.link(), async move |_| read(client).await)
+    link::reach(&paths, async move || read(client).await)
 }
 
 fn process(paths: &Paths, node: &Node) -> Process {

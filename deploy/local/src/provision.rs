@@ -9,10 +9,10 @@ mod registries;
 pub(super) mod rotation;
 mod settings;
 
-use std::{fs, io::ErrorKind, path::Path};
+use std::{fs, io::ErrorKind, os::unix::fs::PermissionsExt, path::Path};
 
 use anyhow::{Context, Result, bail, ensure};
-use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
+use kontiki_host::files::{PUBLIC, SECRET, remove_if_exists, write_atomically};
 use kontiki_pki::Pair;
 use serde_json::Value;
 
@@ -22,6 +22,7 @@ pub use self::registries::RegistrySources;
 use crate::{
     egress, join,
     lock::Lock,
+    mode::Mode,
     paths::Paths,
     spec::{ClusterSpec, Formation, Node, kubelet},
 };
@@ -47,6 +48,7 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, registries: Option<&Registry
         ensure!(stored.nodes() == spec.nodes(), "a node was added or removed meanwhile; run `kontiki up` again");
     } else {
         remove_leftovers(paths, spec)?;
+        write_mode(paths)?;
     }
     let keys = sync_keys(paths, spec, held)?;
     for node in spec.nodes() {
@@ -86,6 +88,18 @@ pub(super) fn update_nodes(paths: &Paths, spec: &ClusterSpec, except: Option<&No
         provision_node(paths, spec, node, join::entry_server(paths, spec, node).as_ref(), &keys)?;
     }
     write_spec(paths, spec)
+}
+
+pub(super) fn write_mode(paths: &Paths) -> Result<()> {
+    match paths.mode() {
+        Mode::Root => remove_if_exists(&paths.mode_file()),
+        mode => {
+            write_atomically(&paths.mode_file(), mode.name().as_bytes(), PUBLIC)?;
+            // Other users list root's clusters, but have no use for the logs and settings of an ordinary user's.
+            let private = fs::Permissions::from_mode(0o700);
+            fs::set_permissions(paths.root(), private).with_context(|| format!("set the mode of {}", paths.root().display()))
+        }
+    }
 }
 
 /// Removes the write-once files of a cluster that never started: they may be derived from another configuration.

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    net::SocketAddr,
     time::{Duration, Instant},
 };
 
@@ -17,7 +16,7 @@ use crate::{
     forwarder::{probe::Probe, services},
     link,
     paths::Paths,
-    spec::{API_PORT, ClusterSpec, Formation, KUBELET_PORT, Node},
+    spec::{ClusterSpec, Formation, Node},
 };
 
 /// How long each wait may take.
@@ -38,7 +37,7 @@ impl Waiter {
     pub fn new(paths: &Paths, spec: &ClusterSpec, watched: Vec<Node>) -> Result<Self> {
         let end = Instant::now() + DEADLINE;
         // Wait for the mount, because the namespace file is created shortly before the namespace is bind-mounted on it.
-        while !link::is_pinned(&paths.link()) {
+        while !link::is_up(paths) {
             ensure!(Instant::now() < end, "the supervisor did not start; see {}", paths.supervisor_log().display());
             std::thread::sleep(POLL);
         }
@@ -74,6 +73,7 @@ impl Waiter {
     /// because the user installs the CNI plugin later.
     pub fn nodes(&self, nodes: &[Node]) -> Result<()> {
         let client = services::client(&self.paths, &self.spec)?;
+        let kubelet_port = self.spec.ports().kubelet;
         let needs_network = !self.spec.settings.disable_default_cni;
         let ready = self.poll("nodes Ready", nodes, nodes.len(), async move |nodes| {
             // A server that is starting may refuse the request.
@@ -81,7 +81,8 @@ impl Waiter {
             let ready: BTreeSet<&str> = listed.iter().filter_map(|node| name_if_ready(node, needs_network)).collect();
             // Also check that the kubelet is listening: after a cluster restart, the Ready condition may be left over from the
             // previous run.
-            let checks = nodes.iter().map(async |node| ready.contains(node.name.as_str()) && has_kubelet(node).await);
+            let checks =
+                nodes.iter().map(async |node| ready.contains(node.name.as_str()) && has_kubelet(node, kubelet_port).await);
             futures::future::join_all(checks).await
         })?;
         self.require_all(ready.len(), nodes.len(), "nodes were Ready")
@@ -97,7 +98,7 @@ impl Waiter {
     fn poll_servers(&self, servers: &[Node], needed: usize) -> Result<Vec<Node>> {
         let probe = Probe::new(&self.paths)?;
         self.poll("servers ready", servers, needed, async move |servers| {
-            let probes = servers.iter().map(|node| probe.is_ready(SocketAddr::from((node.address, API_PORT))));
+            let probes = servers.iter().map(|node| probe.is_ready(node.api_address()));
             futures::future::join_all(probes).await
         })
     }
@@ -115,7 +116,7 @@ impl Waiter {
         let can_resync = self.spec.formation == Formation::Join;
         progress.set_message(what);
         progress.set_length(nodes.len() as u64);
-        link::inside(&self.paths.link(), async move |_| {
+        link::reach(&self.paths, async move || {
             let mut passed = Vec::new();
             let poll = async {
                 loop {
@@ -166,7 +167,7 @@ fn name_if_ready(node: &Value, needs_network: bool) -> Option<&str> {
     node["metadata"]["name"].as_str().filter(|_| is_ready)
 }
 
-async fn has_kubelet(node: &Node) -> bool {
-    let connect = tokio::net::TcpStream::connect((node.address, KUBELET_PORT));
+async fn has_kubelet(node: &Node, port: u16) -> bool {
+    let connect = tokio::net::TcpStream::connect((node.address, port));
     matches!(tokio::time::timeout(CONNECT_DEADLINE, connect).await, Ok(Ok(_)))
 }

@@ -67,6 +67,7 @@ impl Target {
     /// Fails if the cluster is running.
     pub fn open(name: &str) -> Result<Self> {
         let paths = Paths::new(name)?;
+        ensure!(!paths.is_simulated(), "cluster {name} has simulated nodes; restore the backup under another name");
         let lock = lock::take(&paths)?;
         name_conflict::check(&paths)?;
         let spec = if paths.spec().exists() { provision::read_spec(&paths)? } else { ClusterSpec::new(name, 1, 0, API_PORT) };

@@ -14,7 +14,7 @@ use kontiki_cluster::backup::secret;
 use kontiki_host::files::{SECRET, write_atomically};
 use kontiki_node::files::sync_file_system;
 
-use crate::paths::Paths;
+use crate::{mode::Mode, paths::Paths};
 
 /// The entries of a directory; none if it does not exist.
 pub(super) fn entries(directory: &Path) -> Result<Vec<fs::DirEntry>> {
@@ -69,6 +69,11 @@ pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Resu
     }
     if volumes.is_empty() && !directories.is_empty() {
         lines.push(format!("the files of its former volumes are kept in {}", kept.display()));
+    }
+    if paths.mode() == Mode::Rootless && !lines.is_empty() {
+        lines.push(
+            "`unshare --map-auto --map-root-user` starts a shell that can read the files of all users of its pods".to_owned(),
+        );
     }
     Ok(lines)
 }

@@ -76,7 +76,7 @@ pub(super) fn stop_all_containers(paths: &Paths, timeout: Duration) -> Result<Ve
 
 /// Gives each container of a node its `preStop` hook, its stop signal and its grace period, within `timeout`.
 pub(super) fn stop_containers(paths: &Paths, node: &Node, reason: Reason, timeout: Duration) -> Result<Agent> {
-    let Some(init) = faults::running(paths, node) else { return Ok(Agent::Absent) };
+    let Some(init) = faults::running(paths, node).filter(|_| !paths.is_simulated()) else { return Ok(Agent::Absent) };
     // This check also protects the host's own agent: an init sees the host's /run until it has set up the node.
     if agents(paths, node)?.is_empty() && pod_processes(paths, node)?.is_empty() {
         return Ok(Agent::Absent);
@@ -157,7 +157,7 @@ fn freeze(paths: &Paths, node: &Node, init: i32) -> Result<()> {
 /// Reads a node's pods from any server, and removes them from their Services in place of the frozen agent.
 fn read_pods(paths: &Paths, node: &Node, reason: Reason) -> Result<ApiPods> {
     let servers = provision::read_spec(paths)?.server_nodes();
-    let client = |server: &Node| services::client_of(paths, vec![format!("https://{}:{}", server.address, spec::API_PORT)]);
+    let client = |server: &Node| services::client_of(paths, vec![server.api_server()]);
     let clients = servers.iter().map(client).collect::<Result<Vec<_>>>()?;
     let name = node.name.clone();
     link::inside(&paths.link(), async move |_| {

@@ -1,6 +1,7 @@
 //! The specification of a local cluster. Node names, addresses and per-process settings are derived from it, without I/O.
 
 pub mod kubelet;
+mod loopback;
 mod nodes;
 mod request;
 mod runtime;
@@ -17,7 +18,12 @@ use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-pub use self::{request::Request, runtime::Runtime, settings::Settings};
+pub use self::{
+    loopback::{Loopback, Ports},
+    request::Request,
+    runtime::Runtime,
+    settings::Settings,
+};
 
 /// Maximum length of a cluster name; kind warns about longer ones.
 const NAME_MAX: usize = 50;
@@ -137,13 +143,21 @@ pub struct Node {
     pub role: Role,
     /// Address on the link.
     pub address: Ipv4Addr,
+    /// The API's port, if it is not [`API_PORT`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_port: Option<u16>,
 }
 
 impl Node {
     /// URL of the node's API server. Only meaningful for a server.
     #[must_use]
     pub fn api_server(&self) -> String {
-        format!("https://{}:{API_PORT}", self.address)
+        format!("https://{}", self.api_address())
+    }
+
+    #[must_use]
+    pub fn api_address(&self) -> SocketAddr {
+        SocketAddr::from((self.address, self.api_port.unwrap_or(API_PORT)))
     }
 }
 
@@ -271,6 +285,12 @@ pub struct ClusterSpec {
     pub disable_failure_detection: Option<bool>,
     /// Port of the host that is forwarded to a ready API server.
     pub port: u16,
+    /// The host address of the API, and besides 127.0.0.1 of the ingress and the Services. It replaces [`Settings::api_address`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listen: Option<IpAddr>,
+    /// Set in a simulated cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loopback: Option<Loopback>,
     /// The nodes' container runtime.
     #[serde(default, skip_serializing_if = "is_default")]
     pub runtime: Runtime,
@@ -329,6 +349,8 @@ impl ClusterSpec {
             failover_after: None,
             disable_failure_detection: None,
             port,
+            listen: None,
+            loopback: None,
             runtime: Runtime::default(),
             ip_family: IpFamily::default(),
             extras: BTreeMap::new(),
@@ -365,7 +387,7 @@ impl ClusterSpec {
     /// Where clients on the host reach the API.
     #[must_use]
     pub fn api_endpoint(&self) -> SocketAddr {
-        let address = match self.settings.api_address {
+        let address = match self.listen.unwrap_or(self.settings.api_address) {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
             IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
             address => address,
@@ -436,56 +458,4 @@ impl ClusterSpec {
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    fn spec(servers: u8, agents: u8) -> ClusterSpec {
-        ClusterSpec::new("dev", servers, agents, 6443)
-    }
-
-    #[test]
-    fn node_addresses_are_unique() {
-        let nodes = spec(SERVERS_MAX, AGENTS_MAX).nodes();
-        let mut addresses: Vec<_> = nodes.iter().map(|node| node.address).collect();
-        addresses.sort();
-        addresses.dedup();
-        assert_eq!(addresses.len(), usize::from(SERVERS_MAX + AGENTS_MAX));
-        assert!(!addresses.contains(&LINK_ADDRESS));
-    }
-
-    #[test]
-    fn ipv4_and_ipv6_link_addresses_share_the_host_part() {
-        let address = Ipv4Addr::new(10, 89, 0, 101);
-        assert_eq!(IpFamily::Ipv4.on_link(address), [IpAddr::V4(address)]);
-        assert_eq!(IpFamily::Dual.on_link(address), [IpAddr::V4(address), "fd00:10:89::65".parse().unwrap()]);
-    }
-
-    #[test]
-    fn initial_cluster_names_every_server() {
-        assert_eq!(spec(2, 1).initial_cluster(), "server-1=https://10.89.0.11:2380,server-2=https://10.89.0.12:2380");
-    }
-
-    #[test]
-    fn single_node_has_control_plane_label_but_no_taint() {
-        let (single, pair) = (spec(1, 0), spec(1, 1));
-        let server = &single.nodes()[0];
-        assert!(single.taints(server).is_empty());
-        assert_eq!(single.labels(server).into_keys().collect::<Vec<_>>(), [CONTROL_PLANE]);
-        assert_eq!(pair.taints(server), ["node-role.kubernetes.io/control-plane=:NoSchedule"]);
-        assert!(pair.taints(&pair.nodes()[1]).is_empty());
-    }
-
-    #[test]
-    fn cluster_name_may_contain_dots_but_not_start_with_one_or_be_too_long() {
-        assert_eq!(check_name("integration-tests-for-k8s-v1.36.0"), Ok(()));
-        assert!([".hidden", &"a".repeat(NAME_MAX + 1)].iter().all(|name| check_name(name).is_err()));
-    }
-
-    #[test]
-    fn validation_reports_all_errors() {
-        let wrong = ClusterSpec { name: "-X".into(), servers: 0, port: 0, ..spec(0, 0) };
-        let text = wrong.validate().unwrap_err().to_string();
-        assert!(["--name", "--servers", "--port"].iter().all(|flag| text.contains(flag)), "{text}");
-    }
-}
+mod tests;

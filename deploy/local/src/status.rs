@@ -8,7 +8,7 @@ use kontiki_cluster::status::{self, Observed, Process, Report, Target, observe};
 
 use crate::{
     chaos::timeline,
-    forwarder::{ingress, services},
+    forwarder::{ingress, service_ports, services},
     link,
     paths::Paths,
     processes,
@@ -17,19 +17,22 @@ use crate::{
 /// Observes and diagnoses the cluster.
 pub fn report(name: &str) -> Result<Report> {
     let (host, paths) = (processes::observe(name)?, Paths::new(name)?);
+    let mode = Some(paths.mode().name());
+    let unenforced_limits = if host.supervised { crate::cgroup::unenforced_limits(&paths) } else { Vec::new() };
     let ingress_ports = if host.supervised { ingress::host_ports(&paths) } else { BTreeMap::new() };
+    let closed_ports = if host.supervised { service_ports::closed_ports(&paths) } else { Vec::new() };
     let mut running: Vec<_> = host.servers().filter(|server| server.process == Process::Running).collect();
     running.sort_by_key(|server| !server.api_ready);
     let servers: Vec<String> = running.iter().filter_map(|server| Some(format!("https://{}", server.api?))).collect();
-    let mut observed = match servers.first().cloned().filter(|_| link::is_pinned(&paths.link())) {
+    let mut observed = match servers.first().cloned().filter(|_| link::is_up(&paths)) {
         None => Observed::default(),
-        Some(url) => link::inside(&paths.link(), async move |_| {
+        Some(url) => link::reach(&paths.clone(), async move || {
             let connect = |url: &str| services::client_of(&paths, vec![url.to_owned()]);
             Box::pin(observe(&Target { url, servers, connect: &connect })).await
         })?,
     };
     observed.host = Some(host);
-    Ok(Report { ingress_ports, ..status::diagnose(&observed, Timestamp::now()) })
+    Ok(Report { ingress_ports, closed_ports, mode, unenforced_limits, ..status::diagnose(&observed, Timestamp::now()) })
 }
 
 pub fn is_healthy(name: &str) -> Result<bool> {

@@ -5,8 +5,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{File, OpenOptions},
-    io::{BufRead, BufReader, Read, Seek, Write},
+    io::{BufRead, BufReader, Write},
     os::fd::AsFd,
     process::{Command, Stdio},
     time::{Duration, Instant},
@@ -14,11 +13,10 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use futures::future::BoxFuture;
+use kontiki_host::environment;
 use kontiki_host::files::{create_directory, open_log};
 use kontiki_kubelet::open_files;
-use kontiki_node::preflight;
 use nix::{
-    fcntl::{Flock, FlockArg},
     poll::{PollFd, PollFlags, PollTimeout, poll},
     unistd::{dup2_stdout, setsid},
 };
@@ -26,16 +24,18 @@ use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    autoscaling,
-    cgroup::{self, Cgroup},
+    autoscaling, cgroup,
     crash_loop::{self, Backoff},
     egress, faults, forwarder,
     launch::this_program,
     link,
-    paths::{Paths, STATE, state_root},
-    provision,
+    mode::{self, Mode, USER_VARIABLE},
+    paths::{Paths, STATE},
+    pid_file,
+    process_set::{NODE_VARIABLE, ProcessSet},
+    provision, rootless,
     spec::{ClusterSpec, Node},
-    systemd,
+    systemd::Manager,
 };
 
 /// Poll interval while waiting for a supervisor to exit.
@@ -52,17 +52,20 @@ const READY: &str = "ready";
 pub fn start(paths: &Paths, name: &str) -> Result<()> {
     let log_path = paths.supervisor_log();
     let (log, log_start) = (open_log(&log_path)?, crash_loop::log_end(&log_path));
-    let mut command = if systemd::is_booted() && !cgroup::is_scope_populated(paths)? {
-        systemd::stop_scope(name)?;
-        systemd::run_in_scope(name, &this_program())
-    } else {
-        Command::new(this_program())
+    let mut command = match Manager::of(paths) {
+        Some(manager) if cgroup::is_scope_populated(manager, paths)? => manager.run_beside_scope(&this_program()),
+        Some(manager) => {
+            manager.stop_scope(name)?;
+            manager.run_in_scope(name, &this_program())
+        }
+        None => Command::new(this_program()),
     };
     let program = command.get_program().to_owned();
     let mut child = command
         .args(["supervise", "--cluster", name])
-        .env(STATE, state_root()?)
-        .env("PATH", preflight::search_path())
+        .env(STATE, paths.state_root())
+        .envs(mode::user().map(|user| (USER_VARIABLE, user.to_string())))
+        .env("PATH", environment::search_path())
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -92,17 +95,7 @@ fn announce() -> Result<()> {
 
 /// PID of a cluster's supervisor, if it is running.
 pub fn running(paths: &Paths) -> Result<Option<i32>> {
-    let Ok(mut file) = File::open(paths.supervisor_lock()) else {
-        return Ok(None);
-    };
-    let mut text = String::new();
-    file.read_to_string(&mut text).with_context(|| format!("read {}", paths.supervisor_lock().display()))?;
-    // Test with a shared lock. An exclusive lock would make a concurrent check conclude that the supervisor is running and return
-    // a stale, possibly reused PID.
-    match Flock::lock(file, FlockArg::LockSharedNonblock) {
-        Ok(_) => Ok(None),
-        Err(_) => Ok(text.trim().parse().ok()),
-    }
+    pid_file::owner(&paths.supervisor_lock())
 }
 
 /// Waits until no supervisor runs, at most `deadline`.
@@ -113,18 +106,6 @@ pub fn wait_until_gone(paths: &Paths, deadline: Duration) {
     }
 }
 
-fn take_lock(paths: &Paths) -> Result<Flock<File>> {
-    let path = paths.supervisor_lock();
-    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
-    let file = file.with_context(|| format!("open {}", path.display()))?;
-    let Ok(mut lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else {
-        bail!("another supervisor of this cluster is running");
-    };
-    let written = lock.set_len(0).and_then(|()| lock.rewind()).and_then(|()| write!(lock, "{}", std::process::id()));
-    written.with_context(|| format!("write {}", path.display()))?;
-    Ok(lock)
-}
-
 /// Runs a cluster until `cancel`.
 pub fn run<'a>(name: &'a str, cancel: CancellationToken) -> BoxFuture<'a, Result<()>> {
     Box::pin(supervise(name, cancel))
@@ -132,26 +113,33 @@ pub fn run<'a>(name: &'a str, cancel: CancellationToken) -> BoxFuture<'a, Result
 
 async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     let paths = Paths::new(name)?;
-    let _lock = take_lock(&paths)?;
+    let _lock = pid_file::take(&paths.supervisor_lock())?.context("another supervisor of this cluster is running")?;
     // Detach from the terminal of `kontiki up`. Fails only if this process is already a process group leader.
     let _ = setsid();
     cgroup::enter_as_supervisor(&paths)?;
     let spec = provision::read_spec(&paths)?;
     // A port in use is the most common failure, so bind before creating anything.
     let listeners = forwarder::listen(&spec)?;
-    let (link, ip_family) = (paths.link(), spec.ip_family);
-    tokio::task::spawn_blocking(move || link::create(&link, ip_family)).await.context("create the link namespace")??;
+    if !paths.is_simulated() {
+        let (link, ip_family) = (paths.link(), spec.ip_family);
+        tokio::task::spawn_blocking(move || link::create(&link, ip_family)).await.context("create the link namespace")??;
+    }
     let current = watch::Sender::new(spec.clone());
     let forwarder = forwarder::start(listeners, &paths, current.subscribe(), &cancel);
-    let egress = egress::start(&paths, &spec, &cancel).await?;
+    let egress = if paths.is_simulated() { None } else { Some(egress::start(&paths, &spec, &cancel).await?) };
+    if paths.mode() == Mode::Rootless {
+        rootless::start_holder(&paths).inspect_err(|_| cancel.cancel())?;
+    }
     tokio::spawn(cancel.clone().run_until_cancelled_owned(autoscaling::serve(paths.clone(), current.subscribe())));
     announce()?;
     run_nodes(&paths, &current, &cancel).await;
     let spec = current.borrow().clone();
     forwarder.join().await;
-    egress.await.context("stop the egress services")?;
+    if let Some(egress) = egress {
+        egress.await.context("stop the egress services")?;
+    }
     tokio::task::spawn_blocking(move || {
-        spec.nodes().iter().try_for_each(|node| Cgroup::node(&paths, &node.name).destroy())?;
+        spec.nodes().iter().try_for_each(|node| ProcessSet::node(&paths, &node.name).destroy())?;
         link::remove(&paths.link())
     })
     .await
@@ -235,9 +223,9 @@ async fn adopt_running_node(paths: &Paths, node: &Node, cancel: &CancellationTok
 }
 
 async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &CancellationToken) -> Result<()> {
-    let cgroup = Cgroup::node(paths, &node.name);
+    let processes = ProcessSet::node(paths, &node.name);
     // Remove the containers and cgroups that a dead node may have left, as a reboot would.
-    tokio::task::spawn_blocking(move || cgroup.destroy()).await.context("clean up the node")??;
+    tokio::task::spawn_blocking(move || processes.destroy()).await.context("clean up the node")??;
     create_directory(&paths.node(&node.name))?;
     let log_path = paths.node_log(&node.name, "init");
     let (log, log_start) = (open_log(&log_path)?, crash_loop::log_end(&log_path));
@@ -246,6 +234,7 @@ async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &Cance
     let mut child = tokio::process::Command::new(this_program())
         .args(["node-launch", "--cluster", cluster, "--node", &node.name])
         .args(open_files)
+        .envs(paths.is_simulated().then(|| (NODE_VARIABLE, paths.node(&node.name))))
         .stdin(Stdio::null())
         .stdout(log.try_clone().context("duplicate the log's file descriptor")?)
         .stderr(log)
@@ -267,8 +256,8 @@ async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &Cance
 
 /// Kills a node. `kontiki down --keep-data` has stopped its containers by then.
 async fn stop_node(paths: &Paths, node: &Node, child: &mut tokio::process::Child) -> Result<()> {
-    let cgroup = Cgroup::node(paths, &node.name);
-    tokio::task::spawn_blocking(move || cgroup.destroy()).await.context("stop the node")??;
+    let processes = ProcessSet::node(paths, &node.name);
+    tokio::task::spawn_blocking(move || processes.destroy()).await.context("stop the node")??;
     child.wait().await.context("wait for the node")?;
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    path::Path,
     time::{Duration, Instant},
 };
 
@@ -23,40 +24,58 @@ use crate::{
 
 /// Starts the cluster unless it is running. Returns when all servers and nodes are ready and run this version.
 /// `stop_timeout` limits the wait for the containers of each node that an upgrade restarts.
-pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>, stop_timeout: Duration) -> Result<()> {
+pub fn run(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>, stop_timeout: Duration) -> Result<()> {
     spec.validate()?;
     node_root::check(spec)?;
     link::check(spec.ip_family)?;
     egress::check_environment()?;
     let config = kubeconfig::default_path()?;
     kubeconfig::check(&config)?;
-    let paths = Paths::new(&spec.name)?;
     let is_new = !paths.root().exists();
     let began = Instant::now();
-    start(&paths, spec, registries)?;
-    let summary = match wait(&paths, spec, began, is_new, stop_timeout) {
+    let summary = match start(paths, spec, registries).and_then(|()| wait(paths, spec, began, is_new, stop_timeout)) {
         Ok(summary) => summary,
         // Remove the new cluster: it holds no data yet, and its supervisor would keep the settings that made it fail.
-        Err(error) if is_new && crash_loop::check(&paths, &spec.nodes()).is_err() => {
+        Err(error) if is_new && crash_loop::check(paths, &spec.nodes()).is_err() => {
             return Err(match down::run(&spec.name, down::Data::Delete) {
                 Ok(_) => error,
                 Err(cleanup) => anyhow!("{error:#}\nthe cluster could not be removed: {cleanup:#}"),
             });
         }
-        Err(error) => return Err(error),
+        Err(error) => return Err(with_running_parts(error, paths, spec)),
     };
-    crate::credentials::replace_revoked_administrator(&paths, spec)?;
-    // A CA rotation may be in progress. The supervisor applies it to `pki` and the kubeconfig under the same lock.
-    let _lock = lock::take(&paths)?;
-    let (administrator, authority) = (Pair::read(&paths.pki(), "admin")?, read_text(&paths.pki().join("ca.crt"))?);
-    let context = spec.context();
-    let server = format!("https://{}", spec.api_endpoint());
-    kubeconfig::merge_into(&config, &Access { context: &context, server: &server, authority: &authority, user: &administrator })?;
+    crate::credentials::replace_revoked_administrator(paths, spec)?;
+    write_kubeconfig(paths, spec, &config)?;
     for line in summary {
         output::line(format_args!("cluster {}: {line}", spec.name))?;
     }
-    output::line(format_args!("kubectl's current context is {context} in {}", config.display()))?;
+    output::line(format_args!("kubectl's current context is {} in {}", spec.context(), config.display()))?;
     Ok(())
+}
+
+fn write_kubeconfig(paths: &Paths, spec: &ClusterSpec, config: &Path) -> Result<()> {
+    // A CA rotation may be in progress. The supervisor applies it to `pki` and the kubeconfig under the same lock.
+    let _lock = lock::take(paths)?;
+    let (administrator, authority) = (Pair::read(&paths.pki(), "admin")?, read_text(&paths.pki().join("ca.crt"))?);
+    let context = spec.context();
+    let server = format!("https://{}", spec.api_endpoint());
+    kubeconfig::merge_into(config, &Access { context: &context, server: &server, authority: &authority, user: &administrator })
+}
+
+/// Adds to the error of a failed start what is left running, if anything, and how to reach and stop it.
+fn with_running_parts(error: anyhow::Error, paths: &Paths, spec: &ClusterSpec) -> anyhow::Error {
+    let nodes = spec.nodes().into_iter().filter(|node| faults::running(paths, node).is_some()).map(|node| node.name);
+    let supervisor = supervisor::running(paths).ok().flatten().map(|_| format!("its supervisor at {}", spec.api_endpoint()));
+    let parts: Vec<String> = supervisor.into_iter().chain(nodes).collect();
+    if parts.is_empty() {
+        return error;
+    }
+    let name = &spec.name;
+    anyhow!(
+        "{error:#}\nstill running of cluster {name}: {}. `kontiki status --name {name}` diagnoses it, `kontiki up --name {name}` \
+         tries again, and `kontiki down --keep-data --name {name}` stops it",
+        parts.join(", ")
+    )
 }
 
 /// Waits until the cluster is usable and runs this version; returns the lines of a summary.

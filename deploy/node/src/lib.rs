@@ -7,6 +7,7 @@
 pub mod agent;
 pub mod api_server;
 pub mod client;
+pub mod container_cgroup;
 pub mod disk;
 pub mod files;
 pub mod kubeconfig;

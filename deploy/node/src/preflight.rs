@@ -1,22 +1,23 @@
 //! Checks that the host can run a node or a local cluster, and loads the kernel modules that it needs.
 
 use std::{
-    ffi::OsString,
     fs,
     net::{IpAddr, UdpSocket},
-    path::{Path, PathBuf},
+    path::Path,
     process::Stdio,
 };
 
 use anyhow::{Result, bail};
-use kontiki_kubelet::cgroups::Hierarchies;
+use kontiki_host::environment::{self, search_path};
+use kontiki_kubelet::{cgroups::Hierarchies, user_namespace};
+use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
 
 /// Programs that a node runs, with the Debian and the RHEL package of each.
 const PROGRAMS: [(&str, &str, &str); 2] = [("nft", "nftables", "nftables"), ("ip", "iproute2", "iproute")];
 /// The modules that [`check`] loads. The kernel loads others, such as those of nftables expressions, on first use.
 pub const MODULES: [&str; 5] = ["overlay", "bridge", "veth", "nf_tables", "nf_conntrack"];
-/// Searched after `PATH`, which has no `sbin` directories after a plain `su`.
-const SYSTEM_PATH: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+/// The capabilities for nftables and interfaces, and for namespaces and mounts, with their bits.
+const CAPABILITIES: [(&str, u32); 2] = [("CAP_NET_ADMIN", 12), ("CAP_SYS_ADMIN", 21)];
 
 /// A requirement that the host does not meet.
 pub struct Missing {
@@ -26,24 +27,49 @@ pub struct Missing {
     pub remedy: String,
 }
 
-/// Fails unless the process runs as root.
-pub fn require_root() -> Result<()> {
-    if !nix::unistd::geteuid().is_root() {
-        bail!("local clusters need root, for namespaces, cgroups and nftables: run this command with sudo");
-    }
-    Ok(())
-}
-
 /// Prepares and checks the host. The error lists everything that is missing and how to get it.
 pub fn check() -> Result<()> {
-    require_root()?;
+    report(&missing_capabilities())?;
     let modprobe_output = load_modules();
     let mut missing = missing_programs();
     let file_systems = fs::read_to_string("/proc/filesystems").unwrap_or_default();
-    if !file_systems.lines().any(|line| line.ends_with("\toverlay")) {
+    // In a user namespace modprobe fails, and the kernel loads the module at the first mount.
+    if !file_systems.lines().any(|line| line.ends_with("\toverlay")) && !user_namespace::is_inside() {
         missing.push(Missing { what: "the kernel's overlay file system".to_owned(), remedy: modprobe_output });
     }
-    missing.extend(missing_cgroups());
+    missing.extend(missing_cgroups().into_iter().filter(|_| !tolerates_missing_controllers()));
+    report(&missing)?;
+    crate::container_cgroup::vacate(Path::new(""))
+}
+
+/// Whether a node runs without some cgroup controllers. In a user namespace it has only those that an administrator delegates.
+#[must_use]
+pub fn tolerates_missing_controllers() -> bool {
+    user_namespace::is_inside() && Hierarchies::detect("/").is_ok()
+}
+
+/// The capabilities that a node needs and this process lacks, as root does in a container that is not privileged.
+#[must_use]
+pub fn missing_capabilities() -> Vec<Missing> {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    let absent = CAPABILITIES.into_iter().filter(|(_, bit)| mask.is_some_and(|mask| mask & (1 << bit) == 0));
+    let remedy = "start the container with --privileged, or do not restrict the service's capabilities";
+    absent.map(|(name, _)| Missing { what: format!("the capability {name}"), remedy: remedy.to_owned() }).collect()
+}
+
+/// A file system for `directory` that can hold containers' writable layers, unless it has one. The directory need not exist.
+#[must_use]
+pub fn missing_file_system(directory: &Path) -> Option<Missing> {
+    let file_system = directory.ancestors().find_map(|ancestor| statfs(ancestor).ok())?;
+    (file_system.filesystem_type() == OVERLAYFS_SUPER_MAGIC).then(|| Missing {
+        what: format!("a file system other than overlayfs for the containers' files in {}", directory.display()),
+        remedy: "mount a volume or a disk there, as with `docker run --volume`".to_owned(),
+    })
+}
+
+/// Fails unless `missing` is empty.
+pub fn report(missing: &[Missing]) -> Result<()> {
     let lines: Vec<String> = missing.iter().map(|Missing { what, remedy }| format!("{what} ({remedy})")).collect();
     if lines.is_empty() { Ok(()) } else { bail!("this machine lacks:\n  - {}", lines.join("\n  - ")) }
 }
@@ -53,7 +79,7 @@ pub fn check() -> Result<()> {
 pub fn missing_programs() -> Vec<Missing> {
     PROGRAMS
         .into_iter()
-        .filter(|(program, ..)| !search_directories().any(|directory| directory.join(program).is_file()))
+        .filter(|(program, ..)| !environment::has_program(program))
         .map(|(program, debian, rhel)| Missing {
             what: format!("the program {program}"),
             remedy: format!("Debian and Ubuntu: apt-get install {debian}; RHEL: dnf install {rhel}"),
@@ -74,18 +100,6 @@ pub fn missing_cgroups() -> Vec<Missing> {
         .collect()
 }
 
-/// The `PATH` of a cluster's processes.
-#[must_use]
-pub fn search_path() -> OsString {
-    // Joining cannot fail: each directory is a constant or was split from `PATH`, so none contains the separator.
-    std::env::join_paths(search_directories()).unwrap_or_default()
-}
-
-fn search_directories() -> impl Iterator<Item = PathBuf> {
-    let inherited: Vec<PathBuf> = std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect();
-    inherited.into_iter().filter(|directory| directory.is_absolute()).chain(SYSTEM_PATH.map(PathBuf::from))
-}
-
 /// Loads the modules that are not in `/sys/module`, and returns modprobe's error output. A modprobe failure is not fatal, because
 /// a built-in module may be absent from `/sys/module` and the host may not have modprobe.
 fn load_modules() -> String {
@@ -93,13 +107,7 @@ fn load_modules() -> String {
     if unlisted.is_empty() {
         return String::new();
     }
-    match kontiki_host::environment::command("modprobe")
-        .arg("-a")
-        .args(unlisted)
-        .env("PATH", search_path())
-        .stdin(Stdio::null())
-        .output()
-    {
+    match environment::command("modprobe").arg("-a").args(unlisted).env("PATH", search_path()).stdin(Stdio::null()).output() {
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; "),
         Err(error) => format!("run modprobe: {error}"),
     }

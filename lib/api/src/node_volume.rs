@@ -10,6 +10,9 @@ use crate::{
 
 /// Annotation with the node on which the built-in provisioner created a volume.
 pub const NODE_ANNOTATION: &str = "kontiki.io/node";
+
+/// The label of a node that runs nothing, and whose volumes therefore have no directories.
+pub const SIMULATED_LABEL: &str = "kontiki.io/simulated";
 /// Condition type that is set on a PVC when the node or directory that stored its volume no longer exists.
 pub const LOST_CONDITION: &str = "VolumeLost";
 /// Last segments of the topology keys with which CSI drivers select a single node.

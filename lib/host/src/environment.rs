@@ -3,7 +3,13 @@
 //! Invariant: every child process of a server or an agent comes from [`command`] or [`async_command`]. A repository check
 //! enforces that.
 
-use std::{env, ffi::OsStr, path::Path, process::Command, sync::OnceLock};
+use std::{
+    env,
+    ffi::{OsStr, OsString},
+    path::{Path, PathBuf},
+    process::Command,
+    sync::OnceLock,
+};
 
 use rustls_native_certs::CertificateResult;
 
@@ -14,6 +20,9 @@ const SSL_CERT_FILE: &str = "SSL_CERT_FILE";
 const AWS_PROFILE_VARIABLES: [&str; 3] = ["AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"];
 /// Where Linux distributions store the system's CA certificates.
 const SYSTEM_CA_DIRECTORIES: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
+
+/// Searched after `PATH`, which has no `sbin` directories for an ordinary user or after a plain `su`.
+const SYSTEM_PATH: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 static BACKUP_VARIABLES: OnceLock<BackupVariables> = OnceLock::new();
 
@@ -89,6 +98,24 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 /// [`command`] for Tokio.
 pub fn async_command(program: impl AsRef<OsStr>) -> tokio::process::Command {
     command(program).into()
+}
+
+/// The `PATH` for system programs such as `nft`.
+#[must_use]
+pub fn search_path() -> OsString {
+    // Joining cannot fail: each directory is a constant or was split from `PATH`, so none contains the separator.
+    env::join_paths(search_directories()).unwrap_or_default()
+}
+
+/// Whether a program is in [`search_path`].
+#[must_use]
+pub fn has_program(name: &str) -> bool {
+    search_directories().any(|directory| directory.join(name).is_file())
+}
+
+fn search_directories() -> impl Iterator<Item = PathBuf> {
+    let inherited: Vec<PathBuf> = env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect();
+    inherited.into_iter().filter(|directory| directory.is_absolute()).chain(SYSTEM_PATH.map(PathBuf::from))
 }
 
 /// Loads the CAs that clients of registries, OIDC issuers, webhooks and proxies trust by default.

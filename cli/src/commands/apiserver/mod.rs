@@ -20,7 +20,12 @@ use crate::flags::{Settings, variables};
 pub struct Arguments {
     /// kube-apiserver's flags; --help lists them
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-    flags: Vec<String>,
+    pub flags: Vec<String>,
+}
+
+/// Whether the binary was invoked as `kube-apiserver`.
+pub fn is_called_kube_apiserver(name: Option<&std::ffi::OsStr>) -> bool {
+    name.is_some_and(|name| std::path::Path::new(name).ends_with("kube-apiserver"))
 }
 
 /// Runs the API server until SIGINT or SIGTERM.

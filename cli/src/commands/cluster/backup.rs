@@ -66,6 +66,11 @@ pub struct Restore {
 
 pub fn run(arguments: Arguments<Command>) -> Result<()> {
     let Arguments { kubeconfig, command } = arguments;
+    if let Command::Restore(flags) = &command
+        && let Some(name) = &flags.local
+    {
+        kontiki_local::access::enter_or_create(&kontiki_local::paths::Paths::new(name)?)?;
+    }
     let cluster = || Cluster::open(kubeconfig.as_deref());
     runtime()?.block_on(async {
         match command {
@@ -128,7 +133,6 @@ fn report_lost_revocations(time: impl std::fmt::Display) -> Result<()> {
 async fn restore(flags: Restore) -> Result<()> {
     let location = flags.s3.apply(flags.backup)?;
     if let Some(name) = &flags.local {
-        kontiki_node::preflight::require_root()?;
         let (restored, previous) =
             kontiki_local::restore::run(name, location, flags.secret_file, |step| eprintln!("{step}")).await?;
         output::line(format_args!("Restored cluster {name} as of {}.", restored.time))?;

@@ -210,6 +210,9 @@ pub struct ClusterFlags {
     /// Run no kubelet, so that this server is not a node
     #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_AGENT")]
     pub(super) disable_agent: bool,
+    /// Share this machine with the other servers, each on its own loopback address. For `kontiki up --simulate-nodes`
+    #[arg(long, hide = true, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_LOOPBACK_ONLY")]
+    pub(super) loopback_only: bool,
     /// An unused IPv4 address on the servers' network, which their leader holds; `none` turns it off. Joining servers inherit it
     #[arg(long, value_name = "ADDRESS", value_parser = vip, env = "KONTIKI_CONTROL_PLANE_VIP")]
     pub(super) control_plane_vip: Option<Vip>,
@@ -237,7 +240,7 @@ fn vip(text: &str) -> Result<Vip, &'static str> {
     }
 }
 
-fn tls_san(text: &str) -> Result<String, &'static str> {
+pub fn tls_san(text: &str) -> Result<String, &'static str> {
     let san = text.trim().to_lowercase();
     let is_valid =
         san.parse::<IpAddr>().is_ok() || kontiki_api::names::dns_subdomain(san.strip_prefix("*.").unwrap_or(&san)).is_empty();

@@ -22,7 +22,10 @@ use kontiki_local::node_init::OUTPUT_IS_LOG;
 use kontiki_node::server;
 
 use self::{autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags, flags::ClusterFlags, options::Identity};
-pub use self::{backup_flags::S3Flags, flags::Arguments};
+pub use self::{
+    backup_flags::S3Flags,
+    flags::{Arguments, tls_san},
+};
 use super::{
     controller_flags::ControllerFlags,
     node_flags::{NodeFlags, until_sigpwr},

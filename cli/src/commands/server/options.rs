@@ -42,6 +42,7 @@ pub fn cluster_settings(arguments: &Arguments) -> cluster::settings::Settings {
         api_port: arguments.secure_port,
         vip: arguments.cluster.control_plane_vip.and_then(|vip| vip.0),
         load_balancer: true,
+        loopback_only: arguments.cluster.loopback_only,
     }
 }
 

@@ -16,6 +16,8 @@ pub(super) fn all(options: &Options, facts: &Facts) -> Vec<Finding> {
     let mut add = |check: &'static str, passed: &str, problems: Vec<Finding>| {
         findings.extend(if problems.is_empty() { vec![Finding::ok(check, passed)] } else { problems });
     };
+    add("privileges", "sufficient", failures("privileges", &facts.missing_capabilities));
+    add("file system", "can hold containers", failures("file system", facts.missing_file_system.as_slice()));
     let modules = preflight::MODULES.into_iter().chain(ON_DEMAND_MODULES).chain(options.tunnel().map(|(_, module)| module));
     add("modules", "all are available", modules.filter_map(|name| module(name, facts)).collect());
     let mut programs = failures("programs", &facts.missing_programs);

@@ -10,6 +10,7 @@ use std::{
 };
 
 use flate2::read::GzDecoder;
+use kontiki_host::environment;
 use kontiki_node::preflight::{self, Missing};
 use nix::libc;
 
@@ -36,6 +37,8 @@ pub(super) struct Facts {
     pub module_index: String,
     /// `/proc/config.gz`, decompressed.
     pub kernel_config: String,
+    pub missing_capabilities: Vec<Missing>,
+    pub missing_file_system: Option<Missing>,
     pub missing_programs: Vec<Missing>,
     pub missing_cgroups: Vec<Missing>,
     /// The output of `nft --version`.
@@ -56,6 +59,8 @@ pub(super) async fn facts(options: &Options) -> Facts {
         module_index: ["builtin", "dep"].map(|kind| read(&format!("/lib/modules/{kernel_release}/modules.{kind}"))).concat(),
         kernel_config: File::open("/proc/config.gz").map(GzDecoder::new).and_then(io::read_to_string).unwrap_or_default(),
         kernel_release,
+        missing_capabilities: preflight::missing_capabilities(),
+        missing_file_system: preflight::missing_file_system(&options.data_dir),
         missing_programs: preflight::missing_programs(),
         missing_cgroups: preflight::missing_cgroups(),
         nft_version: output("nft", &["--version"]).await.unwrap_or_default(),
@@ -80,8 +85,8 @@ pub(super) fn list(directory: &str) -> Vec<String> {
 
 /// The trimmed standard output of a program that succeeds in time.
 pub(super) async fn output(program: &str, arguments: &[&str]) -> Option<String> {
-    let mut command = kontiki_host::environment::async_command(program);
-    command.args(arguments).env("PATH", preflight::search_path()).stdin(Stdio::null()).kill_on_drop(true);
+    let mut command = environment::async_command(program);
+    command.args(arguments).env("PATH", environment::search_path()).stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await.ok()?.ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

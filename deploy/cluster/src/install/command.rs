@@ -6,14 +6,15 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use kontiki_host::environment;
 
 /// Longer than `systemctl stop` can take with the unit's `TimeoutStopSec`.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the program's output, whatever its exit status.
 pub(super) async fn output(program: &str, arguments: &[&str]) -> Result<Output> {
-    let mut command = kontiki_host::environment::async_command(program);
-    command.args(arguments).env("PATH", kontiki_node::preflight::search_path()).stdin(Stdio::null()).kill_on_drop(true);
+    let mut command = environment::async_command(program);
+    command.args(arguments).env("PATH", environment::search_path()).stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(TIMEOUT, command.output()).await;
     output.with_context(|| format!("{program} {} did not finish", arguments.join(" ")))?.with_context(|| format!("run {program}"))
 }

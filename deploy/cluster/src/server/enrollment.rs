@@ -11,7 +11,7 @@ use kontiki_node::{
 };
 use parking_lot::Mutex;
 
-use super::{Enrolled, Options, exclusion};
+use super::{Enrolled, Options, exclusion, relocation};
 use crate::{
     admission,
     certificates::Validity,
@@ -39,7 +39,7 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
     let lock = machine::lock_directory(&directory)?;
     exclusion::check(&directory)?;
     let state = match (State::read(&directory)?, &options.join) {
-        (Some(state), _) => restart(&options, state)?,
+        (Some(state), _) => restart(&options, state).await?,
         // Reject only a store directory that has data: an empty directory may be the mount point of a new disk.
         (None, _) if std::fs::read_dir(options.store_directory()).is_ok_and(has_data) => bail!(
             "{} holds a store, but {} has no node.json; restore that file, or delete both directories",
@@ -51,7 +51,9 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
     };
     create_directory(&directory.join("manifests"))?;
     let enrolled = finish(options, state, lock)?;
-    crate::install::update_mount_dependency(Role::Server);
+    if !enrolled.settings().loopback_only {
+        crate::install::update_mount_dependency(Role::Server);
+    }
     Ok(enrolled)
 }
 
@@ -86,12 +88,22 @@ pub(super) fn finish(options: Options, mut state: State, lock: std::fs::File) ->
     Ok(enrolled)
 }
 
-fn restart(options: &Options, mut state: State) -> Result<State> {
+async fn restart(options: &Options, mut state: State) -> Result<State> {
     state.check_name(options.name.as_deref())?;
     state.settings.check(&options.requested)?;
     if let Some(join) = &options.join {
         let remedy = format!("to join again, move {} away", options.directory().display());
         join.check_same_cluster(&read_text(&options.pki().join("ca.crt"))?, &options.directory(), &remedy)?;
+    }
+    if let Some(addresses) = relocation::new_addresses(&state, &options.addresses, ADDRESS_FLAG).await? {
+        admission::check_addresses(&addresses, &[], &state.settings)?;
+        tracing::warn!(
+            from = %state.address(),
+            to = %addresses[0],
+            "the cluster's only server moves to this machine's new address; restart each agent with that address in --join"
+        );
+        state.servers = vec![addresses[0]];
+        state.addresses = addresses;
     }
     if let Some(address) = options.addresses.first() {
         ensure!(
@@ -102,7 +114,7 @@ fn restart(options: &Options, mut state: State) -> Result<State> {
         );
         state.addresses.clone_from(&options.addresses);
     }
-    check_ports(options, state.address(), state.settings.api_port)?;
+    check_ports(options, state.address(), &state.settings)?;
     Ok(state)
 }
 
@@ -111,7 +123,7 @@ async fn create(options: &Options) -> Result<State> {
     let settings = &options.initial;
     settings.cluster_dns()?;
     admission::check_addresses(&addresses, &[], &Settings { vip: None, ..settings.clone() })?;
-    check_ports(options, addresses[0], settings.api_port)?;
+    check_ports(options, addresses[0], settings)?;
     if let Some(vip) = settings.vip {
         ensure!(
             !vip_holder::is_taken(vip, settings.api_port).await,
@@ -130,7 +142,7 @@ async fn join(options: &Options, join: &Join) -> Result<State> {
     let secret = state::node_secret(&options.directory())?;
     let node = NodeIdentity { name: name.clone(), secret, addresses: addresses.clone(), public_key: String::new() };
     let (token, info, response) = join.send(Role::Server, node, options.requested.clone()).await?;
-    check_ports(options, addresses[0], response.settings.api_port)?;
+    check_ports(options, addresses[0], &response.settings)?;
     let sealed = response.sealed_keys.context("the server sent no keys")?;
     keys::import(&options.pki(), &token::open(&token.seal_key(), &sealed)?)?;
     let mut state = State::new(name, addresses, response.settings, Phase::Joining);
@@ -147,11 +159,11 @@ fn addresses(options: &Options, peer: Option<IpAddr>) -> Result<Vec<IpAddr>> {
     }
 }
 
-fn check_ports(options: &Options, address: IpAddr, api_port: u16) -> Result<()> {
-    ensure!(machine::local_addresses()?.contains(&address), "this machine does not have the server's address, {address}");
+fn check_ports(options: &Options, address: IpAddr, settings: &Settings) -> Result<()> {
+    ensure!(machine::has_address(address)?, "this machine does not have the server's address, {address}");
     let any = Ipv4Addr::UNSPECIFIED.into();
     let mut ports = vec![
-        (any, api_port, "API"),
+        (settings.listen_address(address), settings.api_port, "API"),
         (address, options.store_client_port, "store clients"),
         (address, options.store_peer_port, "store peers"),
     ];

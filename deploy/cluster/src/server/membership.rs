@@ -58,6 +58,10 @@ pub(super) async fn start(server: &Enrolled, prepared: Prepared, cancel: &Cancel
     added?;
     let member = prepared.start_store().await?;
     if server.state.get().phase != Phase::Joining {
+        if let Err(error) = super::relocation::update_peer_url(server, &member.store).await {
+            member.store.shutdown().await;
+            return Err(error);
+        }
         return Ok(Some(member));
     }
     match cancel.run_until_cancelled(wait_for_promotion(server, &member.store)).await {

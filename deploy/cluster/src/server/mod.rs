@@ -9,6 +9,7 @@ mod enrollment;
 mod exclusion;
 mod explicit;
 mod membership;
+mod relocation;
 mod reset;
 mod resync;
 
@@ -113,6 +114,9 @@ impl Options {
     }
 
     fn marker(&self) -> Marker {
+        if self.initial.loopback_only {
+            return Marker::temporary(&self.data_dir, &self.kubeconfig);
+        }
         Marker::new(&self.data_dir, Some(&self.kubeconfig))
     }
 
@@ -230,8 +234,7 @@ impl Enrolled {
         on_created: fn(&Created),
         cancel: CancellationToken,
     ) -> Result<()> {
-        // Listen on all addresses, so that the API is also reachable at the VIP and 127.0.0.1.
-        options.api_server.listen.address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        options.api_server.listen.address.set_ip(self.settings().listen_address(self.address()));
         options.api_server.settings.anonymous.allow(&PUBLIC_PATHS);
         let manages_encryption = encryption::is_managed(&self, options.api_server.encryption.as_ref());
         let prepared = server::prepare(options)?;

@@ -36,6 +36,12 @@ pub struct Report {
     pub processes: BTreeMap<String, Process>,
     /// For each ingress port of a local cluster, the port of the host's 127.0.0.1 that leads to it.
     pub ingress_ports: BTreeMap<u16, u16>,
+    /// A message for each Service port that a local cluster cannot open on the host.
+    pub closed_ports: Vec<String>,
+    /// How a local cluster runs: `root`, `rootless` or `simulated`.
+    pub mode: Option<&'static str>,
+    /// The cgroup controllers that a local cluster lacks, so that it does not enforce pods' limits of those resources.
+    pub unenforced_limits: Vec<&'static str>,
 }
 
 /// The overall result.
@@ -75,6 +81,13 @@ pub struct Reference {
 }
 
 impl Problem {
+    /// Joins a message and its remedy into one line.
+    #[must_use]
+    pub fn describe(message: &str, remedy: &str) -> String {
+        let separator = if message.contains(": ") { ';' } else { ':' };
+        format!("{message}{separator} {remedy}")
+    }
+
     pub(super) fn about(&mut self, resource: &'static str, keys: impl IntoIterator<Item = impl Into<String>>) {
         self.objects.extend(keys.into_iter().map(|key| Reference { resource, key: key.into() }));
     }
@@ -82,8 +95,7 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let separator = if self.message.contains(": ") { ';' } else { ':' };
-        write!(formatter, "{}{separator} {}", self.message, self.remedy)
+        formatter.write_str(&Self::describe(&self.message, &self.remedy))
     }
 }
 

@@ -7,6 +7,7 @@
 use std::{process::Stdio, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use kontiki_host::environment;
 use kontiki_node::sleep_with_jitter;
 
 use crate::settings;
@@ -53,8 +54,8 @@ fn needs_rule(listing: &str, chain: &str, direction: &str, cidr: &str) -> bool {
 }
 
 async fn iptables(program: &str, arguments: &[&str]) -> Result<String> {
-    let mut command = kontiki_host::environment::async_command(program);
-    command.arg("-w").args(arguments).env("PATH", kontiki_node::preflight::search_path());
+    let mut command = environment::async_command(program);
+    command.arg("-w").args(arguments).env("PATH", environment::search_path());
     let output = tokio::time::timeout(COMMAND_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output()).await;
     let output = output.with_context(|| format!("{program} did not finish"))?.with_context(|| format!("run {program}"))?;
     ensure!(output.status.success(), "{program} {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim());

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     load::Load,
-    scenario::{SCENARIOS, Scenario, Step, schedule},
+    scenario::{Fault, SCENARIOS, Step, schedule},
     timeline::{self, Observed},
 };
 use crate::{
@@ -81,13 +81,20 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
         options.cluster,
         options.cluster
     );
+    let mut steps = schedule(scenario, &spec, options.seed);
+    let count = steps.len();
+    steps.retain(|step| step.fault != Fault::Isolate || !paths.is_simulated());
+    ensure!(count == 0 || !steps.is_empty(), "scenario {} needs real nodes: simulated ones cannot be partitioned", scenario.name);
     let client = client(&paths, &spec)?;
     runtime.block_on(create_namespace(&client))?;
     let load = Load::start(runtime, client.clone(), NAMESPACE, &options.addresses);
     let last = before.clone();
     let mut run = Run { cluster: &options.cluster, load, before, last, is_silent: false, passed: true, cancel };
     run.note(&format!("cluster {}, scenario {}, seed {}", options.cluster, scenario.name, options.seed));
-    let done = run.steps(scenario, &spec, options.seed).and_then(|()| run.verify(runtime, &client));
+    if steps.len() < count {
+        run.note("the nodes are simulated, so the network partitions are left out");
+    }
+    let done = run.steps(steps).and_then(|()| run.verify(runtime, &client));
     let passed = run.passed;
     drop(run);
     let cleaned = runtime.block_on(remove_namespace(&client));
@@ -96,7 +103,7 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
 
 /// An admin client that connects through the host port, as users do.
 fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
-    let servers = vec![format!("https://127.0.0.1:{}", spec.port)];
+    let servers = vec![format!("https://{}", spec.api_endpoint())];
     let config = HttpsConfig { servers, identity: Some(crate::credentials::supervisor(paths)?), ..HttpsConfig::default() };
     let transport = HttpsTransport::with_ca_file(config, paths.pki().join("ca.crt")).context("create an API client")?;
     Ok(Client::new(std::sync::Arc::new(transport), "kontiki-chaos"))
@@ -139,8 +146,8 @@ impl Run<'_> {
         step.nodes.iter().try_for_each(|node| faults::act(self.cluster, node, action))
     }
 
-    fn steps(&mut self, scenario: &Scenario, spec: &ClusterSpec, seed: u64) -> Result<()> {
-        for step in schedule(scenario, spec, seed) {
+    fn steps(&mut self, steps: Vec<Step>) -> Result<()> {
+        for step in steps {
             let until = Instant::now() + step.calm;
             while Instant::now() < until && !self.cancel.is_cancelled() {
                 std::thread::sleep(POLL.min(until.saturating_duration_since(Instant::now())));

@@ -73,7 +73,7 @@ pub fn archive() -> Result<Vec<u8>> {
         "aarch64" => ("arm64", executable(183, &AARCH64.map(u32::to_le_bytes).concat())),
         other => bail!("--runtime containerd supports x86_64 and aarch64, not {other}"),
     };
-    let layer = docker_archive::executable_layer("pause", &program)?;
+    let layer = docker_archive::executable_layer(&[("pause".to_owned(), program)])?;
     let config = json!({
         "architecture": architecture,
         "os": "linux",

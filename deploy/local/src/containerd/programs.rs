@@ -8,8 +8,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use kontiki_host::environment;
 use kontiki_host::files::{PUBLIC, write_atomically};
-use kontiki_node::preflight;
 use serde::{Deserialize, Serialize};
 
 use crate::{paths::Paths, spec::Mount};
@@ -42,7 +42,7 @@ impl Programs {
     pub fn find(paths: &Paths) -> Result<Self> {
         let previous = Self::read(paths).ok();
         let split = |list: OsString| std::env::split_paths(&list).filter(|directory| directory.is_absolute()).collect::<Vec<_>>();
-        let mut programs = split(preflight::search_path());
+        let mut programs = split(environment::search_path());
         let mut plugins = split(std::env::var_os("CNI_PATH").unwrap_or_default());
         programs.extend(previous.iter().flat_map(Self::program_directories));
         let previous_plugins =
@@ -111,7 +111,7 @@ impl Programs {
     pub fn search_path(&self) -> OsString {
         let mut path = self.shim.parent().unwrap_or(Path::new("/")).as_os_str().to_owned();
         path.push(":");
-        path.push(preflight::search_path());
+        path.push(environment::search_path());
         path
     }
 }

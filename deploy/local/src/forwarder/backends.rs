@@ -25,6 +25,7 @@ pub struct Backends {
     /// All nodes. Any node routes to any Service; agents come first because they run the pods.
     pub nodes: Vec<Ipv4Addr>,
     pub servers: Vec<Ipv4Addr>,
+    pub api_port: u16,
     /// Unix sockets for connection handover, by server address.
     pub handover: BTreeMap<Ipv4Addr, PathBuf>,
 }
@@ -35,7 +36,7 @@ impl Backends {
         nodes.sort_by_key(|node| node.role == Role::Server);
         let addresses = |nodes: &[Node]| nodes.iter().map(|node| node.address).collect();
         let handover = servers.iter().filter_map(|node| Some((node.address, paths.handover(&node.name)?))).collect();
-        Self { nodes: addresses(&nodes), servers: addresses(&servers), handover }
+        Self { nodes: addresses(&nodes), servers: addresses(&servers), api_port: spec.ports().api, handover }
     }
 
     /// The address of `port` on every node, rotated by `turn` for round-robin.

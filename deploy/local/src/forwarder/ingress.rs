@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
 };
 
@@ -61,9 +61,11 @@ pub(super) fn backends(served: &Served, port: u16) -> Arc<Backends> {
     Arc::new(Backends { nodes: served.get(&port).cloned().unwrap_or_default(), ..Backends::default() })
 }
 
-/// Keeps a host port for each served port until one of the channels closes. It yields the host ports in `services`.
+/// Keeps a host port for each served port until one of the channels closes. It yields the host ports in `services`. Each port is also
+/// opened on the `public` addresses.
 pub(super) async fn listen(
     paths: Paths,
+    public: Vec<IpAddr>,
     mut served: watch::Receiver<Served>,
     mut services: watch::Receiver<ForwardedPorts>,
     connections: mpsc::Sender<Accepted>,
@@ -84,6 +86,14 @@ pub(super) async fn listen(
             {
                 let stop = CancellationToken::new();
                 tokio::spawn(accept(listener, Target::Ingress(port), connections.clone(), stop.clone()));
+                for public in public.iter().map(|public| SocketAddr::new(*public, address.port())) {
+                    match listen_at(public) {
+                        Ok(listener) => {
+                            drop(tokio::spawn(accept(listener, Target::Ingress(port), connections.clone(), stop.clone())))
+                        }
+                        Err(error) => tracing::warn!(address = %public, %error, "cannot listen for the ingress"),
+                    }
+                }
                 open.insert(port, (address, stop.drop_guard()));
             }
         }

@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeSet,
     fmt,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -166,6 +166,18 @@ pub struct ForwardedPorts {
     pub spread: BTreeSet<u16>,
 }
 
+impl ForwardedPorts {
+    /// Adds each port of 127.0.0.1 on `addresses` too.
+    fn publish_on(&mut self, addresses: &[IpAddr]) {
+        let local: Vec<ForwardedPort> =
+            self.all.iter().filter(|port| port.address.ip() == Ipv4Addr::LOCALHOST).copied().collect();
+        for port in local {
+            let on = |address: &IpAddr| ForwardedPort { address: SocketAddr::new(*address, port.address.port()), ..port };
+            self.all.extend(addresses.iter().map(on));
+        }
+    }
+}
+
 /// A client with the supervisor's certificate, for use on the link's thread.
 pub fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
     client_of(paths, spec.api_servers())
@@ -176,7 +188,7 @@ pub fn client_of(paths: &Paths, servers: Vec<String>) -> Result<Client> {
     Ok(Client::new(transport(paths, servers)?, USER_AGENT))
 }
 
-pub(super) fn transport(paths: &Paths, servers: Vec<String>) -> Result<Arc<HttpsTransport>> {
+pub(crate) fn transport(paths: &Paths, servers: Vec<String>) -> Result<Arc<HttpsTransport>> {
     let config = HttpsConfig { servers, identity: Some(crate::credentials::supervisor(paths)?), ..HttpsConfig::default() };
     HttpsTransport::with_ca_file(config, paths.pki().join("ca.crt")).map(Arc::new).context("create an API client")
 }
@@ -186,6 +198,7 @@ pub async fn watch_services(
     paths: &Paths,
     client: Client,
     range: Range,
+    public: &[IpAddr],
     entrances: watch::Sender<ForwardedPorts>,
     cancel: CancellationToken,
 ) {
@@ -202,7 +215,8 @@ pub async fn watch_services(
     while !cancel.is_cancelled() {
         let mut is_done = ledger.is_synced();
         let services = services.entries();
-        let now = forwarded_ports(&services, &ledger.update(&services), range);
+        let mut now = forwarded_ports(&services, &ledger.update(&services), range);
+        now.publish_on(public);
         entrances.send_if_modified(|before| std::mem::replace(before, now) != *before || is_first);
         is_first = false;
         for (key, address) in range.plan(&services) {

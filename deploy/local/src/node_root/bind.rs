@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 use nix::{
     libc::O_PATH,
     mount::{MsFlags, mount},
+    sys::statvfs::statvfs,
 };
 
 use super::set_propagation;
@@ -57,7 +58,11 @@ impl Bind {
                 set_propagation(to, MsFlags::MS_PRIVATE | MsFlags::MS_REC)?;
             }
             if *read_only {
-                mount(None::<&str>, to, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, None::<&str>)?;
+                // In a user namespace, a remount must keep these flags. `statvfs` reports them with the same bits.
+                let locked = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+                let kept = MsFlags::from_bits_truncate(statvfs(to)?.flags().bits()) & locked;
+                let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | kept;
+                mount(None::<&str>, to, None::<&str>, flags, None::<&str>)?;
             }
             anyhow::Ok(())
         };

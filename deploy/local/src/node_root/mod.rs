@@ -13,6 +13,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use kontiki_host::files::create_directory;
+use kontiki_kubelet::user_namespace;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use crate::{
@@ -45,7 +46,12 @@ pub(super) fn enter(paths: &Paths, spec: &ClusterSpec, node: &str, setting_mount
     }
     // Remount cgroup2: a new mount is rooted at the node's cgroup namespace, so the node cannot change the host's cgroups.
     unified.map_or(Ok(()), |at| {
-        umount2(&at, MntFlags::MNT_DETACH).with_context(|| format!("unmount {}", at.display()))?;
+        if user_namespace::is_inside() {
+            // The host's mount is locked, and the kernel does not mount a file system directly on itself.
+            mount_new("tmpfs", &at, MsFlags::MS_NOEXEC, "mode=755")?;
+        } else {
+            umount2(&at, MntFlags::MNT_DETACH).with_context(|| format!("unmount {}", at.display()))?;
+        }
         mount_new("cgroup2", &at, MsFlags::MS_NOEXEC, "")
     })
 }

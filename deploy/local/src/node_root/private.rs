@@ -188,7 +188,10 @@ impl<'a> SystemDirectory<'a> {
                 create_directory(at)?;
                 let [lower, upper, work] = [lower, upper, work].map(|layer| layer.path().display().to_string());
                 // With `index=on`, overlayfs rejects an upper layer that is still in use by the mounts of a killed node.
-                let options = format!("lowerdir={lower},upperdir={upper},workdir={work},index=off");
+                let mut options = format!("lowerdir={lower},upperdir={upper},workdir={work},index=off");
+                if kontiki_kubelet::user_namespace::is_inside() {
+                    options += ",userxattr";
+                }
                 mount(Some("overlay"), *at, Some("overlay"), MsFlags::empty(), Some(options.as_str())).with_context(|| {
                     format!(
                         "mount an overlay at {}; KONTIKI_STATE must be outside it, on a file system such as ext4, XFS or Btrfs",

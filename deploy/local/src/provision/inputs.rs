@@ -14,7 +14,9 @@ use super::{RegistrySources, read_spec, registries};
 use crate::{
     containerd::Programs,
     faults, join,
+    mode::Mode,
     paths::Paths,
+    simulated,
     spec::{ClusterSpec, Formation, Node, Request, Runtime},
     supervisor,
 };
@@ -23,8 +25,19 @@ use crate::{
 pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Result<ClusterSpec> {
     let stored = stored_spec(paths)?;
     crate::restore::check_finished(paths)?;
+    let has_port = request.port.is_some();
     let mut spec = request.complete(paths.name(), stored.as_ref());
     spec.validate()?;
+    if paths.is_simulated() {
+        simulated::check(&spec)?;
+        if stored.is_none() {
+            simulated::allocate(&mut spec, has_port)?;
+        }
+    }
+    ensure!(
+        paths.mode() != Mode::Rootless || spec.runtime == Runtime::Embedded,
+        "--runtime containerd needs root: run this command with sudo"
+    );
     let fails_over = spec.failover_after.as_ref().is_some_and(|delay| delay != "never");
     ensure!(
         !fails_over || spec.disable_failure_detection != Some(true),
@@ -94,6 +107,7 @@ pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &Cl
     let switches = |spec: &ClusterSpec| {
         [
             ("profile", spec.profile.as_deref().unwrap_or("default").to_owned()),
+            ("listen", spec.listen.unwrap_or(spec.settings.api_address).to_string()),
             ("offline", spec.offline.to_string()),
             ("disable-ingress", spec.disable_ingress.unwrap_or(false).to_string()),
             ("enable-gang-scheduling", spec.gang_scheduling.unwrap_or(false).to_string()),

@@ -8,11 +8,9 @@ use super::{encryption, registries};
 use crate::{
     addons, containerd, egress,
     forwarder::load_balancer::Range,
+    mode::Mode,
     paths::Paths,
-    spec::{
-        API_PORT, CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, NodeRoot, Runtime,
-        STORE_CLIENT_PORT, STORE_PEER_PORT,
-    },
+    spec::{CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, NodeRoot, Runtime},
 };
 
 /// The settings that depend on how a node becomes a member.
@@ -46,9 +44,9 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
     let mut settings = json!({
         "name": node.name,
         "advertise-address": node.address,
-        "secure-port": API_PORT,
-        "store-client-port": STORE_CLIENT_PORT,
-        "store-peer-port": STORE_PEER_PORT,
+        "secure-port": spec.ports().api,
+        "store-client-port": spec.ports().store_client,
+        "store-peer-port": spec.ports().store_peer,
         "encryption-provider-config": encryption::file(paths, spec, node),
         "encryption-provider-config-automatic-reload": true,
         "service-cluster-ip-range": spec.service_cidrs(),
@@ -57,6 +55,9 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
     });
     if let Some(socket) = paths.handover(&node.name) {
         settings["handover-socket"] = json!(socket);
+    }
+    if spec.loopback.is_some() {
+        settings["loopback-only"] = json!(true);
     }
     if let Some(is_disabled) = spec.disable_ingress {
         settings["disable-ingress"] = json!(is_disabled);
@@ -80,7 +81,10 @@ pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) ->
     let etc = paths.node_etc(&node.name);
     let addresses: Vec<String> = spec.ip_family.on_link(node.address).iter().map(IpAddr::to_string).collect();
     let labels = spec.labels(node).into_iter().filter(|(key, _)| !addons::needs_administrator(key));
-    let labels: Vec<String> = labels.map(|(key, value)| format!("{key}={value}")).collect();
+    let mut labels: Vec<String> = labels.map(|(key, value)| format!("{key}={value}")).collect();
+    if paths.mode() == Mode::Rootless {
+        labels.push("kontiki.io/rootless=true".to_owned());
+    }
     let settings = json!({
         "node-name": node.name,
         "node-ip": addresses.join(","),

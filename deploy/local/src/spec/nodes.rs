@@ -6,18 +6,19 @@ use anyhow::{Context, Result, ensure};
 
 use super::{AGENTS_MAX, ClusterSpec, Extras, Formation, LINK_PREFIX, Node, Role, SERVERS_MAX, STORE_PEER_PORT, node_name};
 
-fn numbered(role: Role, number: u8) -> Node {
-    let [a, b, c] = LINK_PREFIX;
-    let first = if role == Role::Server { 10 } else { 100 };
-    Node { name: node_name(role, number), role, address: Ipv4Addr::new(a, b, c, first + number) }
-}
-
 impl ClusterSpec {
+    fn numbered(&self, role: Role, number: u8) -> Node {
+        let [a, b, c] = self.loopback.map_or(LINK_PREFIX, |loopback| loopback.prefix);
+        let first = if role == Role::Server { 10 } else { 100 };
+        let api_port = self.loopback.map(|loopback| loopback.ports.api);
+        Node { name: node_name(role, number), role, address: Ipv4Addr::new(a, b, c, first + number), api_port }
+    }
+
     /// The nodes that the cluster was created with.
     #[must_use]
     pub fn initial_nodes(&self) -> Vec<Node> {
-        let servers = (1..=self.servers).map(|number| numbered(Role::Server, number));
-        servers.chain((1..=self.agents).map(|number| numbered(Role::Agent, number))).collect()
+        let servers = (1..=self.servers).map(|number| self.numbered(Role::Server, number));
+        servers.chain((1..=self.agents).map(|number| self.numbered(Role::Agent, number))).collect()
     }
 
     /// All nodes, servers first.
@@ -81,7 +82,7 @@ impl ClusterSpec {
     pub fn with_node(&self, role: Role) -> Result<(Self, Node)> {
         self.check_changeable()?;
         let (mut nodes, limit) = (self.nodes(), if role == Role::Server { SERVERS_MAX } else { AGENTS_MAX });
-        let node = (1..=limit).map(|number| numbered(role, number)).find(|node| !nodes.contains(node));
+        let node = (1..=limit).map(|number| self.numbered(role, number)).find(|node| !nodes.contains(node));
         let node = node.with_context(|| format!("cluster {} has {limit} nodes of this role, which is the limit", self.name))?;
         nodes.push(node.clone());
         nodes.sort_by_key(|node| node.address);
@@ -94,7 +95,7 @@ impl ClusterSpec {
     pub fn free_agents(&self) -> Vec<Node> {
         let nodes = self.nodes();
         let numbers = self.agents.saturating_add(1)..=AGENTS_MAX;
-        let free = numbers.map(|number| numbered(Role::Agent, number)).filter(|node| !nodes.contains(node));
+        let free = numbers.map(|number| self.numbered(Role::Agent, number)).filter(|node| !nodes.contains(node));
         free.take(usize::from(self.max_agents.unwrap_or(0)).saturating_sub(self.count(Role::Agent))).collect()
     }
 

@@ -1,6 +1,9 @@
 //! The options given to `kontiki up`, completed from an existing cluster or from the defaults. Does no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use super::{API_PORT, ClusterSpec, Extras, IpFamily, Role, Runtime, Settings};
 
@@ -19,6 +22,10 @@ pub struct Request {
     pub profile: Option<String>,
     /// Port of the API on the host. Defaults to 6443 in a new cluster.
     pub port: Option<u16>,
+    /// See [`ClusterSpec::listen`].
+    pub listen: Option<IpAddr>,
+    /// Further names and addresses in the API's certificate.
+    pub tls_sans: Vec<String>,
     /// Defaults to the embedded runtime in a new cluster.
     pub runtime: Option<Runtime>,
     /// Defaults to IPv4 in a new cluster.
@@ -54,6 +61,8 @@ impl Request {
         }
         // After `kontiki node add`, accept either the initial or the current node count as matching the existing cluster.
         let other = |count: Option<u8>, role| count.filter(|count| usize::from(*count) != base.count(role));
+        let mut settings = self.settings.unwrap_or_else(|| base.settings.clone());
+        settings.cert_sans.extend(self.tls_sans);
         ClusterSpec {
             servers: other(self.servers, Role::Server).unwrap_or(base.servers),
             agents: other(self.agents, Role::Agent).unwrap_or(base.agents),
@@ -68,7 +77,8 @@ impl Request {
             disable_ingress: self.disable_ingress.or(base.disable_ingress),
             failover_after: self.failover_after.or(base.failover_after),
             disable_failure_detection: self.disable_failure_detection.or(base.disable_failure_detection),
-            settings: self.settings.unwrap_or(base.settings),
+            listen: self.listen.or(base.listen),
+            settings,
             extras,
             ..base
         }
@@ -88,7 +98,7 @@ impl ClusterSpec {
         let (stored, new) = (&self.settings, &requested.settings);
         let lists = [
             ("dnsSearch domains", stored.dns_search != new.dns_search),
-            ("certSANs", stored.cert_sans != new.cert_sans),
+            ("certSANs or --tls-san", stored.cert_sans != new.cert_sans),
             ("extraArgs", stored.server_flags != new.server_flags),
         ];
         found.extend(lists.iter().filter(|(_, differs)| *differs).map(|(name, _)| format!("other {name}")));

@@ -236,7 +236,9 @@ pub fn checkpoint_directory(data_dir: &Path) -> PathBuf {
 
 /// Validates the options as far as possible without starting anything.
 pub fn check(options: &Options) -> Result<()> {
-    kubelet_configuration(options)?.client_ca.as_deref().map(read_text).transpose()?;
+    let configuration = kubelet_configuration(options)?;
+    configuration.client_ca.as_deref().map(read_text).transpose()?;
+    runtime::check_file_system(options, &configuration)?;
     Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies").map(drop)
 }
 

@@ -54,6 +54,12 @@ pub(super) fn check(options: &Options, configuration: &Configuration) -> Result<
     }
 }
 
+/// Fails if the embedded runtime could start no container in the data directory. Process pods need no writable layer.
+pub(super) fn check_file_system(options: &Options, configuration: &Configuration) -> Result<()> {
+    let needs_layers = configuration.runtime_endpoint.is_none() && !options.enable_process_runtime;
+    crate::preflight::report(crate::preflight::missing_file_system(&options.data_dir).filter(|_| needs_layers).as_slice())
+}
+
 /// Starts the configured runtime. Fails if a required cgroup controller is missing, or if the node is switching between the
 /// embedded and a CRI runtime while old pods may still be running, because the kubelet would start those pods a second time.
 pub(super) async fn start(
@@ -63,8 +69,13 @@ pub(super) async fn start(
     pod_network: &routes::State,
     recorder: Recorder,
 ) -> Result<Runtime> {
-    if let Some(missing) = hierarchies.missing_controllers().first() {
-        bail!("pod limits cannot be enforced without the {} cgroup controller: {}", missing.name, missing.remedy);
+    check_file_system(options, configuration)?;
+    for missing in hierarchies.missing_controllers() {
+        let message = format!("pod limits cannot be enforced without the {} cgroup controller", missing.name);
+        if !crate::preflight::tolerates_missing_controllers() {
+            bail!("{message}: {}", missing.remedy);
+        }
+        tracing::warn!("{message}");
     }
     if options.cni.as_ref().is_some_and(|cni| !cni.is_chained || configuration.runtime_endpoint.is_some())
         && let Some(kept) = cni::withdraw(Path::new(cni::CONF_DIR))?

@@ -10,7 +10,7 @@ use anyhow::{Result, anyhow, ensure};
 use kontiki_api::{
     object::meta,
     records,
-    resources::{SECRETS, SERVICES},
+    resources::{NODES, SECRETS, SERVICES},
 };
 use kontiki_compose::SERVICE_LABEL;
 use kontiki_routes::Shard;
@@ -56,6 +56,11 @@ pub async fn check_free(stack: &Stack, desired: &[Object]) -> Result<()> {
     for (protocol, port) in published(desired).into_iter().filter(|port| !own.contains(port)) {
         let address = (Ipv4Addr::LOCALHOST, port);
         let bind = || if protocol == "UDP" { UdpSocket::bind(address).err() } else { TcpListener::bind(address).err() };
+        ensure!(
+            bind().is_none_or(|error| error.kind() != ErrorKind::PermissionDenied) || !is_rootless(stack).await,
+            "only root may listen on {protocol} port {port}, and the cluster is rootless; publish another one, or run \
+             `sudo sysctl net.ipv4.ip_unprivileged_port_start={port}`"
+        );
         // The cluster closes a port shortly after `down` has deleted its Service.
         let mut attempts = 0;
         while bind().is_some_and(|error| error.kind() == ErrorKind::AddrInUse) {
@@ -64,6 +69,12 @@ pub async fn check_free(stack: &Stack, desired: &[Object]) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// False for a user who cannot list the nodes.
+async fn is_rootless(stack: &Stack) -> bool {
+    let nodes = Target { label_selector: "kontiki.io/rootless".to_owned(), ..Target::all(&ResourceType::builtin(&NODES), "") };
+    stack.session.list(&nodes).await.is_ok_and(|nodes| !nodes.items.is_empty())
 }
 
 /// The ports that the ingress yields to the project, because no other namespace has routes on them. Empty for a user who cannot

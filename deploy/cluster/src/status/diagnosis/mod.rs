@@ -125,6 +125,9 @@ fn summarize(observed: &Observed, health: Verdict, problems: Vec<Problem>, now: 
         last_backup: taken.max(),
         backups_scheduled: backups().any(|status| status.is_scheduled),
         ingress_ports: BTreeMap::new(),
+        closed_ports: Vec::new(),
+        mode: None,
+        unenforced_limits: Vec::new(),
         processes: host.iter().flat_map(|host| &host.nodes).map(|one| (one.name.clone(), one.process)).collect(),
     }
 }

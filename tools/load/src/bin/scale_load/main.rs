@@ -9,7 +9,6 @@ mod manifests;
 mod node;
 mod observer;
 mod options;
-mod pod_status;
 mod pods;
 mod polls;
 mod processes;

@@ -13,6 +13,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use jiff::Timestamp;
+use kontiki_simulated::node::{self as simulated, Machine};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -190,9 +191,11 @@ impl Node {
     }
 
     fn manifest(&self, run: &str) -> Value {
-        let resources =
-            json!({"cpu": "32", "memory": "128Gi", "ephemeral-storage": "500Gi", "pods": PODS_PER_NODE_MAX.to_string()});
         let id = format!("{:032x}", rand::random::<u128>());
+        let machine =
+            Machine { name: &self.name, address: &self.address(), id: &id, kubelet_port: 10250, pods_max: PODS_PER_NODE_MAX };
+        let mut status = simulated::status(&machine, &now());
+        status["images"] = json!([{"names": [IMAGE], "sizeBytes": 50_000_000}]);
         json!({
             "apiVersion": "v1",
             "kind": "Node",
@@ -207,19 +210,7 @@ impl Node {
                 },
             },
             "spec": {"taints": [{"key": RUN_LABEL, "value": run, "effect": "NoSchedule"}]},
-            "status": {
-                "capacity": resources,
-                "allocatable": resources,
-                "conditions": conditions(&now()),
-                "addresses": [{"type": "InternalIP", "address": self.address()}, {"type": "Hostname", "address": self.name}],
-                "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
-                "images": [{"names": [IMAGE], "sizeBytes": 50_000_000}],
-                "nodeInfo": {
-                    "machineID": id, "systemUUID": id, "bootID": id, "kernelVersion": "6.1.0", "osImage": "simulated",
-                    "containerRuntimeVersion": "simulated://1", "kubeletVersion": "v1.36.0", "kubeProxyVersion": "",
-                    "operatingSystem": "linux", "architecture": "amd64",
-                },
-            },
+            "status": status,
         })
     }
 
@@ -253,19 +244,7 @@ impl Node {
             Err(Error::Status(404, _)) => self.read_node().await?,
             result => return result,
         }
-        let lease = json!({
-            "apiVersion": "coordination.k8s.io/v1",
-            "kind": "Lease",
-            "metadata": {
-                "name": self.name,
-                "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": self.name, "uid": uid}],
-            },
-            "spec": {
-                "holderIdentity": self.name,
-                "leaseDurationSeconds": 4 * interval.as_secs(),
-                "renewTime": time,
-            },
-        });
+        let lease = simulated::lease(&self.name, uid, 4 * interval.as_secs(), &time);
         self.client.stream(&call(Verb::Post, LEASES).body(&lease), |_| {}).await
     }
 
@@ -282,7 +261,7 @@ impl Node {
             if self.is_marked_not_ready.load(Ordering::Relaxed) {
                 since = now();
             }
-            status["conditions"] = conditions(&since);
+            status["conditions"] = simulated::conditions(&since, &now());
             let patch = json!({"status": status});
             let call = Call::new(Verb::Patch, "nodes/status", format!("{NODES}/{}/status", self.name)).body(&patch);
             let (call, mut backoff) = (Call { timeout: HEARTBEAT_TIMEOUT, ..call }, Backoff::new(1000, 10_000));
@@ -294,24 +273,6 @@ impl Node {
             delay = STATUS_INTERVAL;
         }
     }
-}
-
-/// The conditions of a healthy node.
-fn conditions(since: &str) -> Value {
-    let time = now();
-    let condition = |(name, status, reason, message): (&str, &str, &str, &str)| {
-        json!({
-            "type": name, "status": status, "reason": reason, "message": message,
-            "lastHeartbeatTime": time, "lastTransitionTime": since,
-        })
-    };
-    let all = [
-        ("MemoryPressure", "False", "KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
-        ("DiskPressure", "False", "KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
-        ("PIDPressure", "False", "KubeletHasSufficientPID", "kubelet has sufficient PID available"),
-        ("Ready", "True", "KubeletReady", "kubelet is posting ready status"),
-    ];
-    all.into_iter().map(condition).collect()
 }
 
 impl Handler for Node {

@@ -7,6 +7,7 @@ use std::{
     sync::Arc,
 };
 
+use kontiki_simulated::pod::{self as pod_status, Container, Stage};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -14,8 +15,8 @@ use tokio::{sync::Notify, task::JoinSet};
 
 use crate::{
     client::{Backoff, Call, Error},
+    manifests::{IMAGE, requests},
     node::{Node, now},
-    pod_status::{self, Stage},
     stats::Verb,
     watch::{Handler, Metadata, Watch},
 };
@@ -150,7 +151,12 @@ impl Pods {
             host_ip: &self.node.address(),
             pod_ip: &self.node.pod_address(pod.host),
             start_time: &pod.start_time,
-            token_volume: &pod.token_volume,
+            generation: 1,
+            qos_class: "Burstable",
+            requests: &requests(),
+            token_volume: Some(&pod.token_volume),
+            init_containers: &[],
+            containers: &[Container { name: "main", image: IMAGE, is_sidecar: false }],
         };
         let patch = patch.body(&pod_status::patch(&facts, next, &now()));
         client.stream(&patch, |_| {}).await?;

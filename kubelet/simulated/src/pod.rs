@@ -2,8 +2,6 @@
 
 use serde_json::{Value, json};
 
-use crate::manifests::{IMAGE, requests};
-
 /// The last step of a pod's lifecycle that the API server has accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
@@ -15,6 +13,7 @@ pub enum Stage {
 }
 
 impl Stage {
+    #[must_use]
     pub fn next(self, is_terminating: bool) -> Option<Self> {
         match (self, is_terminating) {
             (Self::Bound, false) => Some(Self::Creating),
@@ -26,18 +25,36 @@ impl Stage {
     }
 }
 
-/// What distinguishes the statuses of replicas.
+/// What distinguishes the statuses of pods.
 pub struct Facts<'a> {
     pub uid: &'a str,
     pub host_ip: &'a str,
     pub pod_ip: &'a str,
     pub start_time: &'a str,
-    pub token_volume: &'a str,
+    pub generation: i64,
+    pub qos_class: &'a str,
+    /// The resource requests of the pod and of each container, or null.
+    pub requests: &'a Value,
+    /// The name of the volume with the ServiceAccount token, if the status is to list its mount.
+    pub token_volume: Option<&'a str>,
+    pub init_containers: &'a [Container<'a>],
+    pub containers: &'a [Container<'a>],
 }
 
+pub struct Container<'a> {
+    pub name: &'a str,
+    pub image: &'a str,
+    /// Whether it is an init container that keeps running.
+    pub is_sidecar: bool,
+}
+
+/// The strategic merge patch of the status with which a pod reaches `stage`.
+#[must_use]
 pub fn patch(pod: &Facts<'_>, stage: Stage, now: &str) -> Value {
+    let unready: Vec<&str> = pod.containers.iter().map(|container| container.name).collect();
+    let unready = format!("containers with unready status: [{}]", unready.join(" "));
     let (phase, reason, message) = match stage {
-        Stage::Bound | Stage::Creating => ("Pending", Some("ContainersNotReady"), Some("containers with unready status: [main]")),
+        Stage::Bound | Stage::Creating => ("Pending", Some("ContainersNotReady"), Some(unready.as_str())),
         Stage::Running => ("Running", None, None),
         Stage::Stopped | Stage::Deleted => ("Succeeded", Some("PodCompleted"), None),
     };
@@ -46,19 +63,24 @@ pub fn patch(pod: &Facts<'_>, stage: Stage, now: &str) -> Value {
         let (is_constant, is_explained) = (matches!(name, "Initialized" | "PodScheduled"), name.ends_with("Ready"));
         json!({
             "type": name, "status": if is_constant || stage == Stage::Running { "True" } else { "False" },
-            "lastProbeTime": null, "lastTransitionTime": if is_constant { pod.start_time } else { now }, "observedGeneration": 1,
+            "lastProbeTime": null, "lastTransitionTime": if is_constant { pod.start_time } else { now },
+            "observedGeneration": pod.generation,
             "reason": reason.filter(|_| is_explained), "message": message.filter(|_| is_explained),
         })
     });
     let removed = ["PodResizePending", "PodResizeInProgress", "AllContainersRestarting"];
     let conditions: Value = reported.into_iter().chain(removed.map(|name| json!({"type": name, "$patch": "delete"}))).collect();
+    let containers: Value = pod.containers.iter().map(|spec| container(pod, spec, stage, now)).collect();
     let mut status = json!({
-        "phase": phase, "qosClass": "Burstable", "startTime": pod.start_time, "observedGeneration": 1,
+        "phase": phase, "qosClass": pod.qos_class, "startTime": pod.start_time, "observedGeneration": pod.generation,
         "conditions": conditions, "$setElementOrder/conditions": names.map(|name| json!({"type": name})),
         "hostIP": pod.host_ip, "hostIPs": [{"ip": pod.host_ip}, {"$patch": "replace"}],
-        "allocatedResources": requests(), "resources": {"requests": requests()},
-        "containerStatuses": [container(pod, stage, now)],
+        "allocatedResources": pod.requests, "resources": {"requests": pod.requests},
+        "containerStatuses": containers,
     });
+    if !pod.init_containers.is_empty() {
+        status["initContainerStatuses"] = pod.init_containers.iter().map(|spec| init_container(pod, spec, stage, now)).collect();
+    }
     if stage != Stage::Creating {
         status["podIP"] = pod.pod_ip.into();
         status["podIPs"] = json!([{"ip": pod.pod_ip}, {"$patch": "replace"}]);
@@ -66,16 +88,27 @@ pub fn patch(pod: &Facts<'_>, stage: Stage, now: &str) -> Value {
     json!({"metadata": {"uid": pod.uid}, "status": status})
 }
 
-fn container(pod: &Facts<'_>, stage: Stage, now: &str) -> Value {
+fn init_container(pod: &Facts<'_>, spec: &Container<'_>, stage: Stage, now: &str) -> Value {
+    if stage != Stage::Running || spec.is_sidecar {
+        return container(pod, spec, stage, now);
+    }
+    let mut status = container(pod, spec, Stage::Stopped, now);
+    status["ready"] = true.into();
+    status
+}
+
+fn container(pod: &Facts<'_>, spec: &Container<'_>, stage: Stage, now: &str) -> Value {
     let (is_running, id) = (stage == Stage::Running, format!("simulated://{}", pod.uid));
     let mut status = json!({
-        "name": "main", "image": IMAGE, "imageID": "", "ready": is_running, "started": is_running, "restartCount": 0,
+        "name": spec.name, "image": spec.image, "imageID": "", "ready": is_running, "started": is_running, "restartCount": 0,
         "state": {"waiting": {"reason": "ContainerCreating"}}, "lastState": {},
-        "volumeMounts": [{
-            "name": pod.token_volume, "mountPath": "/var/run/secrets/kubernetes.io/serviceaccount",
-            "readOnly": true, "recursiveReadOnly": "Disabled",
-        }],
     });
+    if let Some(volume) = pod.token_volume {
+        status["volumeMounts"] = json!([{
+            "name": volume, "mountPath": "/var/run/secrets/kubernetes.io/serviceaccount",
+            "readOnly": true, "recursiveReadOnly": "Disabled",
+        }]);
+    }
     status["state"] = match stage {
         Stage::Bound | Stage::Creating => return status,
         Stage::Running => json!({"running": {"startedAt": now}}),
@@ -86,8 +119,8 @@ fn container(pod: &Facts<'_>, stage: Stage, now: &str) -> Value {
     status["containerID"] = id.into();
     status["imageID"] = format!("sha256:{:064x}", 1).into();
     status["user"] = json!({"linux": {"uid": 0, "gid": 0, "supplementalGroups": [0]}});
-    status["allocatedResources"] = requests();
-    status["resources"] = json!({"requests": requests()});
+    status["allocatedResources"] = pod.requests.clone();
+    status["resources"] = json!({"requests": pod.requests});
     status
 }
 

@@ -1,0 +1,79 @@
+//! Gives a command the privileges that it needs for a local cluster, or explains why the caller cannot have them.
+
+use std::{fs, os::unix::fs::MetadataExt};
+
+use anyhow::{Result, bail, ensure};
+use kontiki_node::{
+    container_cgroup,
+    preflight::{self, Missing},
+};
+use nix::unistd::geteuid;
+
+use crate::{
+    lock::{self, Lock},
+    mode::{self, Mode},
+    paths::Paths,
+    rootless, supervisor,
+    systemd::Manager,
+};
+
+/// Fails if the cluster belongs to another user.
+pub fn check_owner(paths: &Paths) -> Result<()> {
+    let name = paths.name();
+    if paths.mode() == Mode::Root {
+        ensure!(mode::user().is_none(), "cluster {name} belongs to root: run this command with sudo, or choose another --name");
+    } else if let Ok(file) = fs::metadata(paths.mode_file()) {
+        ensure!(file.uid() == geteuid().as_raw(), "cluster {name} belongs to the user {}: run this command as them", file.uid());
+    }
+    Ok(())
+}
+
+/// Prepares this process, which must have one thread, to operate on a cluster. Does nothing if there is no such cluster.
+pub fn enter(cluster: &str) -> Result<()> {
+    let paths = Paths::new(cluster)?;
+    if paths.root().exists() { enter_or_create(&paths) } else { Ok(()) }
+}
+
+/// Like [`enter`], for a command that may create the cluster's files.
+pub fn enter_or_create(paths: &Paths) -> Result<()> {
+    check_owner(paths)?;
+    if paths.mode() == Mode::Rootless { rootless::enter(paths) } else { Ok(()) }
+}
+
+/// What this machine lacks for the caller to run the cluster.
+#[must_use]
+pub fn missing(paths: &Paths) -> Vec<Missing> {
+    let mut missing = match paths.mode() {
+        Mode::Simulated => return Vec::new(),
+        Mode::Rootless => rootless::missing(paths),
+        Mode::Root => {
+            let cgroups = preflight::missing_cgroups().into_iter().filter(|_| !preflight::tolerates_missing_controllers());
+            preflight::missing_capabilities().into_iter().chain(cgroups).collect()
+        }
+    };
+    missing.extend(preflight::missing_programs());
+    missing.extend(preflight::missing_file_system(paths.root()));
+    missing
+}
+
+/// Checks the machine, and prepares this process to start the cluster. The caller keeps the result until the supervisor runs, so
+/// that a concurrent `up` joins these namespaces instead of creating others.
+pub fn enter_to_start(paths: &Paths) -> Result<Option<Lock>> {
+    check_owner(paths)?;
+    if paths.is_simulated() {
+        return Ok(None);
+    }
+    if supervisor::running(paths)?.is_none()
+        && let Err(error) = preflight::report(&missing(paths))
+    {
+        let as_root = if paths.mode() == Mode::Rootless { "`sudo kontiki up` runs a cluster as root. " } else { "" };
+        bail!("{error}\n{as_root}`kontiki up --simulate-nodes` needs none of this, but its pods run nothing");
+    }
+    let lock = (paths.mode() == Mode::Rootless).then(|| lock::take_for_namespaces(paths)).transpose()?;
+    enter_or_create(paths)?;
+    preflight::check()?;
+    if paths.mode() == Mode::Root && Manager::of(paths).is_none() {
+        container_cgroup::vacate(container_cgroup::path())?;
+    }
+    Ok(lock)
+}
