@@ -34,6 +34,9 @@ fill_prefix() {
     sed "s|@ROLE@|$role|g; s|@PROGRAM@|$2/bin/kontiki|g" "$root/deploy/cluster/src/install/kontiki.service" \
       >"$1/lib/systemd/system/kontiki-$role.service"
   done
+  mkdir -p "$1/share/man"
+  cp -r "$work/man1" "$1/share/man/"
+  install -D -m 644 "$root/tools/deb/apparmor-profile" "$1/share/kontiki/apparmor-profile"
   install -m 644 "$root/README.md" "$1/share/doc/kontiki/"
   install -m 644 "$root/LICENSE" "$1/share/doc/kontiki/copyright"
   install -m 644 "$root/cli/dashboard/web/dist/licenses.txt" "$1/share/doc/kontiki/dashboard-licenses.txt"
@@ -71,7 +74,7 @@ Architecture: $architecture
 Maintainer: ${KONTIKI_MAINTAINER:-Kontiki project <kontiki@example.invalid>}
 Installed-Size: $(du -sk --apparent-size "$tree/usr" | cut -f1)
 Depends: libc6 (>= $glibc), libgcc-s1, iproute2, nftables
-Recommends: ca-certificates, kmod
+Recommends: ca-certificates, kmod, uidmap
 Suggests: nfs-common
 Section: admin
 Priority: optional
@@ -120,6 +123,9 @@ if readelf --dynamic "$work/kontiki" | grep NEEDED | grep -vE '\[(lib(c|m|gcc_s)
   exit 1
 fi
 check_glibc
+mkdir "$work/man1"
+"${run[@]}" "$work/kontiki" man-pages "$work/man1"
+gzip --no-name "$work"/man1/*
 tarball=kontiki-$version-linux-$architecture deb=kontiki_${version}_$architecture.deb rpm=kontiki-$version-1.$machine.rpm
 pack_tarball "$tarball"
 pack_deb "$deb"

@@ -41,4 +41,6 @@ if [ "$1" = 1 ]; then set -- configure; else set -- configure upgrade; fi
 /usr/share/bash-completion/completions/kontiki
 /usr/share/doc/kontiki
 /usr/share/fish/vendor_completions.d/kontiki.fish
+/usr/share/kontiki
+/usr/share/man/man1/kontiki*.1.gz
 /usr/share/zsh/site-functions/_kontiki

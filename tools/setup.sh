@@ -32,12 +32,17 @@ if [[ $task =~ ^(test|vm)$ ]]; then
   need xz xz-utils
   need mount mount
   need ps procps
+  need newuidmap uidmap
+  need openssl openssl
   need "${CHROMIUM:-chromium}" chromium
 fi
 [ "$task" != fuzz ] || need mount mount
 if [[ $task =~ ^(dist|vm)$ ]]; then
   need dpkg-deb dpkg
   need rpmbuild rpm
+  need jq jq
+  need mmdebstrap mmdebstrap
+  [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || packages+=(debian-archive-keyring)
 fi
 if [[ $task = arm64* ]]; then
   need aarch64-linux-gnu-g++ g++-aarch64-linux-gnu

@@ -15,6 +15,7 @@ usage: tools/test-vm.sh [OPTION...] BINARY [FLAG...]
   --package       test the Debian package, `kontiki install` and `kontiki uninstall` instead of `kontiki up`
   --containerd    test `kontiki install` on containerd with the systemd cgroup driver instead of `kontiki up`
   --wireguard     test `--pod-network wireguard` with a capture of the nodes' link
+  --anywhere      test an ordinary user's cluster, and the image under Podman
   --keep-going    continue after a failed check, unless later checks depend on it
   --debug         open a root shell in the guest when a check fails
   --shell         run no checks: boot and open a root shell in the guest
@@ -147,6 +148,26 @@ wireguard() {
   check "status names a blocked port" blocked_port_is_reported
 }
 
+anywhere() {
+  section "an ordinary user"
+  require "up without root, from a login that ends" up_without_root
+  require "the demo rolls out" deploy_demo
+  check "its node port answers" demo_answers
+  check "a memory limit is enforced" user_limit_is_enforced
+  check "a new supervisor adopts the nodes" user_supervisor_is_replaced
+  require "down leaves no process and no file" down_without_root
+
+  section "a container"
+  require "Podman loads the image" load_image
+  local namespace
+  for namespace in private host; do
+    require "it runs in a $namespace cgroup namespace" run_container
+    require "kubectl and an Ingress work through published ports" container_serves
+    check "the data survives a restart at another address" container_keeps_its_data
+    require "remove it" remove_container
+  done
+}
+
 arguments=("$@")
 debian=12 scenario=full keep_going='' debug=''
 while [[ ${1:-} == -* ]]; do
@@ -156,6 +177,7 @@ while [[ ${1:-} == -* ]]; do
     --package) scenario=package ;;
     --containerd) scenario=containerd ;;
     --wireguard) scenario=wireguard ;;
+    --anywhere) scenario=anywhere ;;
     --shell) scenario=shell ;;
     --keep-going) keep_going=1 ;;
     --debug) debug=1 ;;
@@ -168,7 +190,7 @@ done
 [[ -f $1 && -x $1 ]] || { echo "$1 is not an executable file" >&2 && exit 2; }
 binary=$(realpath "$1")
 up_flags=("${@:2}")
-[[ $# -gt 1 || $scenario != short ]] || up_flags=(--servers 1 --agents 0)
+[[ $# -gt 1 || $scenario != short && $scenario != anywhere ]] || up_flags=(--servers 1 --agents 0)
 
 # The script runs itself again as PID 1 of new namespaces. The test reaches no other network, and none of its processes outlives it.
 if [ -z "${KONTIKI_VM_WORK:-}" ]; then
@@ -178,12 +200,19 @@ if [ -z "${KONTIKI_VM_WORK:-}" ]; then
   for program in qemu-system-x86_64 mmdebstrap mke2fs dnsmasq ssh kubectl; do
     command -v "$program" >/dev/null || skip "it needs $program"
   done
-  KONTIKI_VM_IMAGE=$("$tools/vm/image.sh" "$debian")
+  packages=
+  [ "$scenario" != anywhere ] || packages=uidmap,dbus-user-session,podman,crun,netavark,iptables
+  KONTIKI_VM_IMAGE=$("$tools/vm/image.sh" "$debian" "$packages")
   KONTIKI_TEST_FILES=$("$tools/test-files.sh")
   [ "$scenario" != containerd ] || KONTIKI_CONTAINER_TOOLS=$("$tools/container-tools.sh")
   [[ $scenario != short && $scenario != full ]] || KONTIKI_VM_PARSER=$("$tools/vm/apparmor-parser.sh")
   KONTIKI_VM_WORK=$(mktemp -d)
   trap 'rm -rf "$KONTIKI_VM_WORK"' EXIT
+  if [ "$scenario" = anywhere ]; then
+    mkdir -p "$KONTIKI_VM_WORK/files/usr/local"
+    archive=$(KONTIKI_IMAGE_COMPRESSION=none "$tools/image.sh" "$binary" "$KONTIKI_VM_WORK")
+    mv "$archive" "$KONTIKI_VM_WORK/files/usr/local/image.tar"
+  fi
   export KONTIKI_VM_IMAGE KONTIKI_VM_PARSER KONTIKI_TEST_FILES KONTIKI_CONTAINER_TOOLS KONTIKI_VM_WORK
   setpriv --pdeathsig KILL unshare --net --pid --mount-proc --kill-child "$BASH" "${BASH_SOURCE[0]}" "${arguments[@]}"
   exit
@@ -198,6 +227,7 @@ source "$tools/vm/checks.sh"
 source "$tools/vm/package-checks.sh"
 source "$tools/vm/containerd-checks.sh"
 source "$tools/vm/wireguard-checks.sh"
+source "$tools/vm/anywhere-checks.sh"
 
 section "Debian $debian"
 [ "$scenario" != package ] || require "build the package" build_package
@@ -211,6 +241,7 @@ case $scenario in
   package) package ;;
   containerd) containerd ;;
   wireguard) wireguard ;;
+  anywhere) anywhere ;;
   shell) open_shell ;;
 esac
 finish

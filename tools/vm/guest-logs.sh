@@ -3,7 +3,7 @@
 shopt -s nullglob
 echo "--- kontiki status"
 timeout 20 kontiki status 2>&1
-for log in /var/lib/kontiki/clusters/*/*.log /var/lib/kontiki/clusters/*/nodes/*/*.log; do
+for log in {/var/lib,/home/user/.local/share}/kontiki/clusters/*/{,nodes/*/}*.log; do
   echo "--- $log"
   tail -n 12 "$log"
 done

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds a stock Debian root image into the cache, once, and prints its directory.
 #
-#   tools/vm/image.sh 12|13
+#   tools/vm/image.sh 12|13 [PACKAGE,...]
 #
 # The directory holds root.img, vmlinuz, initrd.img and the SSH key of the accounts `root` and `user`. The image has a network
 # address, logins and KillUserProcesses=yes. Nothing is prepared for Kontiki: no module is loaded and no sysctl is set.
@@ -13,7 +13,7 @@ case ${1:-} in
   *) echo "the Debian release must be 12 or 13, not '${1:-}'" >&2 && exit 2 ;;
 esac
 cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
-key=$(sha256sum <"${BASH_SOURCE[0]}" | cut -c1-12)
+key=$(cat "${BASH_SOURCE[0]}" - <<<"${2:-}" | sha256sum | cut -c1-12)
 image=$cache/vm-debian-$1-$key
 mkdir -p "$cache"
 exec {lock}>"$cache/vm-debian-$1.lock"
@@ -46,7 +46,7 @@ write /usr/share/initramfs-tools/modules.d/virtio virtio_pci virtio_blk ext4
 # apt in the new root needs this machine's proxy and validity settings.
 apt-config dump | grep -iE '^Acquire::(https?::Proxy|Check-)' >"$image/apt.conf" || true
 packages=linux-image-amd64,systemd-sysv,systemd-resolved,libpam-systemd,dbus,udev,kmod,procps,nftables,iproute2
-packages+=,openssh-server,sudo,curl
+packages+=,openssh-server,sudo,curl${2:+,$2}
 # The mount namespace keeps mmdebstrap's mounts off this machine even if it is interrupted.
 # shellcheck disable=SC2016 # mmdebstrap passes the root directory to a hook as $1.
 if ! unshare --mount mmdebstrap --mode=root --variant=minbase --architectures=amd64 --include="$packages" \
