@@ -8,13 +8,10 @@ DIST := $(TARGET_DIR:$(CURDIR)/%=%)/dist
 ENV := tools/env.sh
 STAGES := $(ENV) python3 -B tools/test --release-binary $(RELEASE)
 # Profile-guided optimization: see tools/profile.sh.
-BUILD_TUNED = flags="$$(tools/profile.sh)" && $(ENV) env RUSTFLAGS="$$flags $$RUSTFLAGS" KONTIKI_RUSTC_WRAPPER="$$RUSTC_WRAPPER" \
+BUILD_TUNED = flags="$$(tools/profile.sh)" && $(ENV) --tuned env RUSTFLAGS="$$flags $$RUSTFLAGS" KONTIKI_RUSTC_WRAPPER="$$RUSTC_WRAPPER" \
   RUSTC_WRAPPER="$(CURDIR)/tools/profile/rustc.sh" cargo build --release --locked --target-dir $(TARGET_DIR)
 # Always select the whole workspace: Cargo recompiles dependencies for each set of packages, because their features differ.
 CARGO_TEST := $(ENV) cargo test --locked --workspace --quiet
-# A non-root user keeps their settings and their kubeconfig.
-SUDO = sudo $(addprefix --preserve-env=,$(filter KONTIKI_%,$(.VARIABLES))) KUBECONFIG="$${KUBECONFIG:-$$HOME/.kube/config}"
-AS_ROOT = $(if $(filter 0,$(shell id -u)),,$(SUDO))
 
 .PHONY: setup setup-dist setup-check setup-test setup-fuzz setup-vm setup-arm64 setup-arm64-vm setup-ecosystem
 setup: ; @tools/setup.sh build
@@ -29,10 +26,10 @@ quick: setup
 	  install -C -D "$$CARGO_TARGET_DIR/debug/kontiki" $(QUICK)'
 
 up: quick
-	$(AS_ROOT) $(QUICK) up $(ARGS)
+	@tools/local-cluster.sh $(QUICK) up $(ARGS)
 
 down:
-	$(AS_ROOT) $(firstword $(wildcard $(QUICK) $(RELEASE)) kontiki) down $(ARGS)
+	@tools/local-cluster.sh $(firstword $(wildcard $(QUICK) $(RELEASE)) kontiki) down $(ARGS)
 
 build: setup
 	@$(BUILD_TUNED) -p kontiki
@@ -40,19 +37,21 @@ build: setup
 build-arm64: setup-arm64
 	tools/arm64-build.sh $(dir $(ARM64))
 
-# A tarball, a Debian package and an RPM package, with checksums. An x86-64 machine builds them for arm64 too.
+# An OCI image, a tarball, a Debian package and an RPM package, with checksums. An x86-64 machine builds them for arm64 too.
 dist: dist-native $(if $(filter x86_64,$(shell uname -m)),dist-arm64)
 
 dist-native: setup-dist build
+	tools/image.sh $(RELEASE) $(DIST)
 	tools/dist.sh $(RELEASE) $(DIST)
 
 dist-arm64: setup-dist build-arm64
+	tools/image.sh $(ARM64) $(DIST)
 	tools/dist.sh $(ARM64) $(DIST)
 
 # Tests. tools/test/stages.py defines these targets. FILTER= selects tests by a regular expression.
 
 CHECKS := check lint lint-python lint-dashboard static-checks unit simulation test-api
-CLUSTER_TESTS := test end-to-end test-postgres-quick
+CLUSTER_TESTS := test test-more end-to-end test-postgres-quick
 RELEASE_TESTS := test-tuned test-containerd test-postgres test-upgrade
 .PHONY: $(CHECKS) $(CLUSTER_TESTS) $(RELEASE_TESTS) test-release
 $(CHECKS): setup-check
@@ -62,14 +61,14 @@ test-release: setup-vm build
 $(CHECKS) $(CLUSTER_TESTS) $(RELEASE_TESTS) test-release:
 	@$(STAGES) $@
 
-.PHONY: simulate fuzz chaos test-vm test-vm-short test-vm-package test-vm-containerd test-vm-wireguard test-arm64 test-install test-ecosystem
+.PHONY: simulate fuzz chaos test-vm test-vm-short test-vm-package test-vm-containerd test-vm-wireguard test-vm-anywhere test-arm64 test-install test-ecosystem
 # `make simulate SEEDS=5000` runs more seeds than `make test`; `make simulate SEED=17` replays one.
 simulate: setup
 	@$(CARGO_TEST) --features kontiki-store/simulation --test simulation -- $(if $(SEED),--seed $(SEED) --trace,--seeds $(or $(SEEDS),1000))
 
 # Fuzzes each parser for SECONDS=. TARGET= chooses among those of tools/fuzz/src/lib.rs; INPUT= replays a file.
 fuzz: setup-fuzz
-	@$(ENV) tools/fuzz/run.sh $(or $(SECONDS),300) $(TARGET)
+	@$(ENV) --tuned tools/fuzz/run.sh $(or $(SECONDS),300) $(TARGET)
 
 # Hours of faults. SCENARIO= chooses one of chaos-tests/src/scenario/list.rs, or `store`; SEED= replays it.
 chaos: setup-test build
@@ -84,7 +83,7 @@ test-vm: setup-vm build
 	$(if $(findstring --shell,$(ARGS)),,$(TEST_VM) --containerd $(RELEASE))
 	$(if $(findstring --shell,$(ARGS)),,$(TEST_VM) --wireguard $(RELEASE))
 
-test-vm-short test-vm-package test-vm-containerd test-vm-wireguard: setup-vm build
+test-vm-short test-vm-package test-vm-containerd test-vm-wireguard test-vm-anywhere: setup-vm build
 	$(TEST_VM) --$(@:test-vm-%=%) $(RELEASE)
 
 # The arm64 package on an emulated machine.
@@ -122,8 +121,8 @@ bench-failover: build
 
 # Records the optimization profile that `make build` uses.
 profile: setup
-	@$(ENV) cargo build --release --locked --target-dir $(TARGET_DIR) -p kontiki-load
-	@$(ENV) tools/profile/take.sh $(addprefix $(TARGET_DIR)/release/,store_load api_load scale_load)
+	@$(ENV) --tuned cargo build --release --locked --target-dir $(TARGET_DIR) -p kontiki-load
+	@$(ENV) --tuned tools/profile/take.sh $(addprefix $(TARGET_DIR)/release/,store_load api_load scale_load)
 
 # Generated files
 

@@ -1,10 +1,14 @@
 #!/usr/bin/env bash
 # Runs a command in the build environment: the cached RocksDB and tools, the prebuilt shim and the shared target directory.
-# usage: tools/env.sh COMMAND [ARGUMENT...]
+# usage: tools/env.sh [--tuned] COMMAND [ARGUMENT...]
+#
+# RocksDB and the shim are optimized only with --tuned, because they are compiled before everything else.
 set -euo pipefail
+rocksdb_flags=(--quick) shim_profile=quick-shim
+[ "${1:-}" != --tuned ] || { rocksdb_flags=() shim_profile=shim && shift; }
 cd "$(dirname "$0")/.."
 cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
-ROCKSDB_LIB_DIR=$(tools/rocksdb.sh)
+ROCKSDB_LIB_DIR=$(tools/rocksdb.sh "${rocksdb_flags[@]}")
 # All checkouts share one target directory, so that a new clone reuses what is compiled.
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$cache/target}")
 export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1 CARGO_TARGET_DIR PATH=$cache/tools/bin:$PATH:/usr/sbin:/sbin
@@ -26,6 +30,6 @@ while [ "$(<"$owner")" != "$checkout" ]; do
   flock --shared 9
 done
 
-# The binary embeds the shim. Building it here shares it between all Cargo profiles.
-cargo build --locked -p kontiki-shim --profile shim >&2
-KONTIKI_SHIM=$CARGO_TARGET_DIR/shim/kontiki-shim "$@" 9>&-
+# The binary embeds the shim. Building it here shares it between builds, tests and the lint.
+cargo build --locked -p kontiki-shim --profile $shim_profile >&2
+KONTIKI_SHIM=$CARGO_TARGET_DIR/$shim_profile/kontiki-shim "$@" 9>&-

@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
 # Builds RocksDB's static library once into a cache folder and prints that folder.
-# usage: tools/rocksdb.sh [RUST_TARGET]
+# usage: tools/rocksdb.sh [--quick] [RUST_TARGET]
+#
+# --quick builds it without optimization, for the quick build.
 #
 # RocksDB is 350 C++ files: minutes of compiling that cargo would repeat for each profile and each
 # target directory. The folder's name holds the version, the flags and the CRC32C dispatch, so a change of any builds
@@ -9,6 +11,8 @@
 # Most of that time goes into reading the same headers again for each file: here some twenty files at a time are one, as
 # RocksDB's own unity build has them all.
 set -euo pipefail
+level=2
+[ "${1:-}" != --quick ] || { level=0 && shift; }
 target=${1:-} flags=
 here=$(cd "$(dirname "$0")/.." && pwd)
 rocksdb_version=0.25.0
@@ -18,12 +22,12 @@ compiler=c++
 clang=$(command -v clang++ || ls /usr/bin/clang++-[0-9]* 2>/dev/null | sort -V | tail -n 1 || true)
 [ -n "$clang" ] && compiler=$clang
 dispatch=$here/tools/rocksdb-crc32c.cc
-key=$(printf '%s' "$compiler|lz4|O2|together" | cat - "$dispatch" | sha256sum | cut -c1-12)
+key=$(printf '%s' "$compiler|lz4|O$level|together" | cat - "$dispatch" | sha256sum | cut -c1-12)
 cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
 folder=$cache/rocksdb-$sys_version-$key${target:+-$target}
 
 if [ ! -f "$folder/librocksdb.a" ]; then
-  echo "building RocksDB $sys_version into $folder (once; about 6 minutes on two cores)" >&2
+  echo "building RocksDB $sys_version into $folder (once; it takes minutes)" >&2
   work=$cache/build-rocksdb.$$
   trap 'rm -rf "$work"' EXIT
   mkdir -p "$work/src"
@@ -51,7 +55,7 @@ librocksdb-sys = "=$sys_version"
 [patch.crates-io]
 librocksdb-sys = { path = "sys" }
 [profile.release]
-opt-level = 2
+opt-level = $level
 [workspace]
 TOML
   : >"$work/src/lib.rs"

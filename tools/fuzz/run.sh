@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the fuzzer and runs the named targets, or all, one after another. Fails if any of them finds a bug.
-# usage: [INPUT=FILE] tools/env.sh tools/fuzz/run.sh SECONDS [TARGET...]
+# usage: [INPUT=FILE] tools/env.sh --tuned tools/fuzz/run.sh SECONDS [TARGET...]
 set -euo pipefail
 seconds=${1:?}
 shift

@@ -25,6 +25,12 @@ RELEASES = ("0.1.0", "0.2.0", "0.3.0")
 SIMULATION = "cargo test --locked --workspace --features kontiki-store/simulation --test simulation"
 #: The cluster tests that have no stage of their own.
 GENERAL = "not test(/^(postgres|upgrade)::/)"
+#: The cluster tests of `make test`: each component, kills of servers and nodes, and the gRPC clients. `make test-more` has the rest.
+CORE = (
+    "test(/^(chaos|grpc::clients|local_cluster::tutorial|anywhere::(rootless|simulated))::/)"
+    " | test(/^machines::five_machines/) | test(/^end_to_end::/) - test(/^end_to_end::(on_etcd|fail_points)::/)"
+)
+NEEDS_REFERENCE = "needs the Kubernetes reference documents"
 ON_CONTAINERD = (
     "test(/^(end_to_end|local_cluster::(cluster_dns|containerd|egress)|safety::volumes)::/)"
     " - test(/^end_to_end::(on_etcd|fail_points)::/)"
@@ -73,7 +79,7 @@ def lint_shell() -> Results:
         "shellcheck --external-sources .ci/run examples/autoscaling/*.sh tools/{deb/*,fuzz/*.sh,vm/*.sh,profile/rustc.sh}"
         " tools/bench/{scale,pod-cost,ingress,kubernetes,bind,node,peers,failover}.sh"
         " tools/{check,client,container}-tools.sh tools/*arm64*.sh"
-        " tools/{adopt-build,conda-forge,dashboard,dist,env,kubectl,released-build,seaweedfs,setup,test-install,test-vm}.sh"
+        " tools/{adopt-build,conda-forge,dashboard,dist,env,image,kubectl,local-cluster,released-build,seaweedfs,setup,test-install,test-vm}.sh"
         " tools/ecosystem/*.sh"
     )
 
@@ -91,11 +97,15 @@ def unit_tests() -> Results:
     requirements = {
         "needs root": is_privileged(),
         "needs root and /dev/fuse": is_privileged() and Path("/dev/fuse").exists(),
-        "needs the Kubernetes reference documents": reference.is_dir() or "KONTIKI_KUBERNETES_REFERENCE" in os.environ,
+        NEEDS_REFERENCE: reference.is_dir() or "KONTIKI_KUBERNETES_REFERENCE" in os.environ,
     }
     met = [reason for reason, is_met in requirements.items() if is_met]
     variables = {"KONTIKI_KUBERNETES_REFERENCE": str(reference)}
     results = nextest.run("not binary(=clusters)", "default", [f"--test-threads={CPUS + 2}"], variables, met)
+    # The documents are not part of the repository, so their absence must not fail a contributor's `.ci/run`.
+    if omitted := results.skipped.count(NEEDS_REFERENCE):
+        print(f"{omitted} comparisons with Kubernetes did not run, because {reference} does not exist", flush=True)
+        results = Results(results.passed, results.failed, [reason for reason in results.skipped if reason != NEEDS_REFERENCE])
     others = ["cargo test --locked --workspace --doc --quiet", "python3 -B -m unittest discover --quiet tools/test"]
     return results if os.environ.get("FILTER") else results + commands(*others)
 
@@ -174,10 +184,13 @@ def targets(tuned: Path) -> dict[str, Stages]:
 
     clients = ["--bin=scale_load", "--example=deployment", "--example=controller"]
     build_clients: Stages = {"build": partial(build, *clients)}
-    clusters: Stages = {
-        "build": partial(build, "--bin=kontiki", *clients),
-        "clusters": lambda: cluster_tests(GENERAL, cluster_variables(quick)),
-    }
+
+    def clusters(filterset: str) -> Stages:
+        return {
+            "build": partial(build, "--bin=kontiki", *clients),
+            "clusters": lambda: cluster_tests(filterset, cluster_variables(quick)),
+        }
+
     tuned_clusters: Stages = {"clusters, tuned": partial(at_full_size, tuned)}
     containerd: Stages = {"containerd": partial(on_containerd, tuned)}
     postgres: Stages = {"PostgreSQL": partial(with_postgres, tuned)}
@@ -191,6 +204,7 @@ def targets(tuned: Path) -> dict[str, Stages]:
             ("package", ["--package"]),
             ("containerd", ["--containerd"]),
             ("WireGuard", ["--wireguard"]),
+            ("rootless and in a container", ["--anywhere"]),
         ]
     }
     install: Stages = {
@@ -198,7 +212,8 @@ def targets(tuned: Path) -> dict[str, Stages]:
     }
     return {
         "check": lint | unit,
-        "test": lint | unit | simulated | clusters,
+        "test": unit | simulated | clusters(f"({CORE})"),
+        "test-more": clusters(f"({GENERAL}) - ({CORE})"),
         "test-release": build_clients | tuned_clusters | containerd | postgres | machines | upgrade | api | install,
         "lint": lint,
         "lint-python": python,
@@ -206,7 +221,7 @@ def targets(tuned: Path) -> dict[str, Stages]:
         "static-checks": lint | simulated,
         "unit": unit,
         "simulation": simulated,
-        "end-to-end": clusters,
+        "end-to-end": clusters(GENERAL),
         "test-tuned": build_clients | tuned_clusters,
         "test-containerd": build_clients | containerd,
         "test-postgres": postgres,
