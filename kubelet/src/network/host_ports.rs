@@ -100,9 +100,15 @@ pub fn protect_loopback(load_balancers: Option<LoopbackRange>) -> Result<()> {
     apply(&format!("table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{ chain foreign {{ {chain} }}; }}\n"))
 }
 
+fn nft() -> std::process::Command {
+    let mut command = kontiki_host::environment::command("nft");
+    command.env("PATH", kontiki_host::environment::search_path());
+    command
+}
+
 /// Applies a ruleset with `nft`. Blocks.
 pub fn apply(ruleset: &str) -> Result<()> {
-    let mut child = kontiki_host::environment::command("nft")
+    let mut child = nft()
         .args(["-f", "-"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
@@ -147,7 +153,7 @@ pub fn is_current([family, name]: [&str; 2], ruleset: &str) -> Result<bool> {
 
 /// Whether a chain, given by family, table and name, has a rule that contains `text`. Blocks.
 fn has_rule(chain: [&str; 3], text: &str) -> Result<bool> {
-    let output = kontiki_host::environment::command("nft").args(["list", "chain"]).args(chain).output().context("start nft")?;
+    let output = nft().args(["list", "chain"]).args(chain).output().context("start nft")?;
     let error_text = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() && !error_text.contains("No such file or directory") {
         bail!("nft: {}", error_text.trim());
