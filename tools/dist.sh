@@ -36,7 +36,7 @@ fill_prefix() {
   done
   mkdir -p "$1/share/man"
   cp -r "$work/man1" "$1/share/man/"
-  install -D -m 644 "$root/tools/deb/apparmor-profile" "$1/share/kontiki/apparmor-profile"
+  install -D -m 644 "$root/tools/apparmor-profile" "$1/share/kontiki/apparmor-profile"
   install -m 644 "$root/README.md" "$1/share/doc/kontiki/"
   install -m 644 "$root/LICENSE" "$1/share/doc/kontiki/copyright"
   install -m 644 "$root/cli/dashboard/web/dist/licenses.txt" "$1/share/doc/kontiki/dashboard-licenses.txt"

@@ -158,7 +158,7 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
     let channels = service_ports::LinkChannels { connections: sender.clone(), udp_listeners: doors_sender };
     let service_ports = tokio::spawn(service_ports::listen(paths.clone(), entrances.clone(), channels, cancel.clone()));
     let (spec, paths, stop) = (specs.borrow().clone(), paths.clone(), cancel.clone());
-    let (known, (places_sender, places)) = (entrances.clone(), watch::channel(Arc::new(Backends::of(&paths, &spec))));
+    let (places_sender, places) = watch::channel(Arc::new(Backends::of(&paths, &spec)));
     let link = tokio::task::spawn_blocking(move || {
         let result = link::reach(&paths.clone(), async move || {
             let transport = services::transport(&paths, spec.api_servers())?;
@@ -175,8 +175,8 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
                 }
                 anyhow::Ok(())
             };
-            let datagrams = datagrams::serve(mapped, doors, places.clone(), known.clone(), stop.clone());
-            let connections = connect_all(&paths, &places, receiver, known, served, stop.clone());
+            let datagrams = datagrams::serve(mapped, doors, places.clone(), entrances.clone(), stop.clone());
+            let connections = connect_all(&paths, &places, receiver, entrances, served, stop.clone());
             tokio::try_join!(connections, datagrams, follow, members).map(|_| ())
         });
         if let Err(error) = result {

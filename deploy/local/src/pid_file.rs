@@ -35,3 +35,20 @@ pub fn take(path: &Path) -> Result<Option<Flock<File>>> {
     written.with_context(|| format!("write {}", path.display()))?;
     Ok(Some(lock))
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn shared_lock_holder_is_not_reported_as_owner() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("pid");
+        let held = take(&path).unwrap();
+        assert_eq!(owner(&path).unwrap(), i32::try_from(std::process::id()).ok());
+        drop(held);
+        let _shared = Flock::lock(File::open(&path).unwrap(), FlockArg::LockSharedNonblock).unwrap();
+        assert_eq!(owner(&path).unwrap(), None);
+    }
+}

@@ -261,21 +261,3 @@ async fn stop_node(paths: &Paths, node: &Node, child: &mut tokio::process::Child
     child.wait().await.context("wait for the node")?;
     Ok(())
 }
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn shared_lock_holder_is_not_reported_as_supervisor() {
-        let directory = tempfile::tempdir().unwrap();
-        let paths = Paths::below(directory.path(), "c").unwrap();
-        std::fs::create_dir(paths.root()).unwrap();
-        let held = take_lock(&paths).unwrap();
-        assert_eq!(running(&paths).unwrap(), i32::try_from(std::process::id()).ok());
-        drop(held);
-        let _looks = Flock::lock(File::open(paths.supervisor_lock()).unwrap(), FlockArg::LockSharedNonblock).unwrap();
-        assert_eq!(running(&paths).unwrap(), None);
-    }
-}

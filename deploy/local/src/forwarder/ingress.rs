@@ -89,7 +89,7 @@ pub(super) async fn listen(
                 for public in public.iter().map(|public| SocketAddr::new(*public, address.port())) {
                     match listen_at(public) {
                         Ok(listener) => {
-                            drop(tokio::spawn(accept(listener, Target::Ingress(port), connections.clone(), stop.clone())))
+                            tokio::spawn(accept(listener, Target::Ingress(port), connections.clone(), stop.clone()));
                         }
                         Err(error) => tracing::warn!(address = %public, %error, "cannot listen for the ingress"),
                     }
