@@ -65,6 +65,8 @@ fn all(host: &Host) -> Result<()> {
 
     host.kontiki(&["node", "add", "--role", "agent"])?;
     ensure!(host.run_pod("echo imported", &json!({ "nodeName": "agent-2" }), &json!({}))? == "imported\n");
+    kubectl.run(&["run", "demo", "--image=localhost/kontiki/demo:1"])?;
+    crate::wait("the demo image responds", || kubectl.run(&["exec", "demo", "--", "demo", "get", "http://localhost:8080"]))?;
     let uid = kubectl.run(&["get", "pod", "web", "-o", "jsonpath={.metadata.uid}"])?;
     let cgroup = records(host).group(NODE).join(format!("kubepods/besteffort/pod{uid}"));
     ensure!(cgroup.exists(), "{} is missing", cgroup.display());

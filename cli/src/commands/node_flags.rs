@@ -12,7 +12,7 @@ use super::{network_flags::NetworkFlags, profile::Profile};
 use crate::path_flags::{self, PublicPath};
 
 /// The shim executable; see `build.rs`.
-static SHIM: &[u8] = include_bytes!(env!("KONTIKI_SHIM_FILE"));
+pub(super) static SHIM: &[u8] = include_bytes!(env!("KONTIKI_SHIM_FILE"));
 
 #[derive(clap::Args)]
 #[group(skip)]

@@ -21,7 +21,7 @@ use kontiki_local::{
     up,
 };
 
-use super::{profile::Profile, stop_flags::StopFlags};
+use super::{node_flags::SHIM, profile::Profile, stop_flags::StopFlags};
 
 /// Flags of `kontiki up`. For an existing cluster, an omitted flag has the value that the cluster was created with.
 #[derive(clap::Args)]
@@ -143,7 +143,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         eprintln!("note: {note}");
     }
     let foreground = arguments.foreground.then(Foreground::new).transpose()?;
-    up::run(&paths, &spec, Some(&registries), arguments.stop.stop_timeout)?;
+    up::run(&paths, &spec, Some(&registries), SHIM, arguments.stop.stop_timeout)?;
     drop(creation);
     print_allocated_ports(&spec)?;
     if paths.is_simulated() {

@@ -23,8 +23,14 @@ use crate::{
 };
 
 /// Starts the cluster unless it is running. Returns when all servers and nodes are ready and run this version.
-/// `stop_timeout` limits the wait for the containers of each node that an upgrade restarts.
-pub fn run(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>, stop_timeout: Duration) -> Result<()> {
+/// `stop_timeout` limits the wait for the containers of each node that an upgrade restarts. `shim` is the shim's executable.
+pub fn run(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    registries: Option<&RegistrySources>,
+    shim: &[u8],
+    stop_timeout: Duration,
+) -> Result<()> {
     spec.validate()?;
     node_root::check(spec)?;
     link::check(spec.ip_family)?;
@@ -33,7 +39,7 @@ pub fn run(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySource
     kubeconfig::check(&config)?;
     let is_new = !paths.root().exists();
     let began = Instant::now();
-    let summary = match start(paths, spec, registries).and_then(|()| wait(paths, spec, began, is_new, stop_timeout)) {
+    let summary = match start(paths, spec, registries, shim).and_then(|()| wait(paths, spec, began, is_new, stop_timeout)) {
         Ok(summary) => summary,
         // Remove the new cluster: it holds no data yet, and its supervisor would keep the settings that made it fail.
         Err(error) if is_new && crash_loop::check(paths, &spec.nodes()).is_err() => {
@@ -121,13 +127,13 @@ fn wait(paths: &Paths, spec: &ClusterSpec, began: Instant, is_new: bool, stop_ti
 }
 
 /// Provisions the nodes and starts the supervisor.
-fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<()> {
+fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>, shim: &[u8]) -> Result<()> {
     let lock = lock::take(paths)?;
     name_conflict::check(paths)?;
     let is_new = !paths.spec().exists();
     provision::provision(paths, spec, registries, &lock)?;
     super::images::share_layers(paths, spec)?;
-    containerd::provision(paths, spec)?;
+    containerd::provision(paths, spec, shim)?;
     for node in spec.nodes() {
         faults::start(paths, &node)?;
     }

@@ -30,7 +30,8 @@ pub fn install(store: &Arc<ImageStore>, shim: &Path) -> io::Result<String> {
     imported.images.into_iter().next().map(|image| image.id).ok_or_else(|| invalid("the demo archive has no image"))
 }
 
-fn archive(shim: &Path) -> io::Result<Vec<u8>> {
+/// The image as a Docker archive. Runs `shim`.
+pub fn archive(shim: &Path) -> io::Result<Vec<u8>> {
     // With this variable, the dynamic linker lists a program's libraries instead of running it.
     let trace = kontiki_host::environment::command(shim).env("LD_TRACE_LOADED_OBJECTS", "1").stdin(Stdio::null()).output()?;
     let mut files = vec![("bin/demo".to_owned(), fs::read(shim).map_err(at(shim))?)];

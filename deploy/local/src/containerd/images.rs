@@ -124,7 +124,9 @@ fn ctr(paths: &Paths, socket: &str, verb: &str, arguments: &[impl AsRef<std::ffi
 /// Each imported image with its archive, newest first. A tag belongs to the newest image that has it.
 fn imported(paths: &Paths) -> Result<Vec<(PathBuf, ImageRecord)>> {
     let mut images = Vec::<(PathBuf, ImageRecord)>::new();
-    for name in archives(paths)?.iter().rev().filter(|name| *name != super::pause::ARCHIVE) {
+    for name in
+        archives(paths)?.iter().rev().filter(|name| ![super::pause::ARCHIVE, super::DEMO_ARCHIVE].contains(&name.as_str()))
+    {
         let path = directory(paths).join(name);
         for mut image in Import::inspect(&path).with_context(|| format!("read {}", path.display()))? {
             image.size = path.metadata()?.len();

@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use kontiki_host::files::{PUBLIC, SECRET, remove_if_exists, write_atomically};
-use kontiki_kubelet::images::registries::Registries;
+use kontiki_kubelet::images::{demo, registries::Registries};
 use nix::{
     mount::{MsFlags, mount},
     sys::signal::SigSet,
@@ -37,6 +37,8 @@ pub const PROCESS: &str = "containerd";
 pub(super) const IMPORT_PROCESS: &str = "image-import";
 /// containerd's socket in a node.
 pub(super) const SOCKET: &str = "/run/containerd/containerd.sock";
+/// The file name of the demo image, which sorts before the archives of imported images.
+const DEMO_ARCHIVE: &str = "0-demo1.tar";
 
 /// The directory that all nodes share.
 fn shared_directory(paths: &Paths) -> PathBuf {
@@ -49,13 +51,22 @@ pub fn root(paths: &Paths, node: &str) -> PathBuf {
     paths.node(node).join("containerd")
 }
 
-/// Writes the files that a cluster's nodes share: the paths of the programs, and the sandbox image.
-pub(super) fn provision(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
+/// Writes the files that a cluster's nodes share: the paths of the programs, the sandbox image and the demo image.
+pub(super) fn provision(paths: &Paths, spec: &ClusterSpec, shim: &[u8]) -> Result<()> {
     if spec.runtime != Runtime::Containerd {
         return Ok(());
     }
     Programs::find(paths)?.store(paths)?;
-    write_atomically(&images::directory(paths).join(pause::ARCHIVE), &pause::archive()?, PUBLIC)
+    write_atomically(&images::directory(paths).join(pause::ARCHIVE), &pause::archive()?, PUBLIC)?;
+    let demo = images::directory(paths).join(DEMO_ARCHIVE);
+    if demo.exists() {
+        return Ok(());
+    }
+    let program = shared_directory(paths).join("demo");
+    write_atomically(&program, shim, 0o755)?;
+    let archive = demo::archive(&program).context("build the demo image")?;
+    remove_if_exists(&program)?;
+    write_atomically(&demo, &archive, PUBLIC)
 }
 
 /// The host files that a node needs, opened before the node's init switches to the node's file system.
