@@ -5,6 +5,7 @@ re-export or an alias. Additions pass, unless they break a struct literal, an ex
 Types without a public path are not compared.
 """
 
+import hashlib
 import re
 from collections.abc import Iterator
 from typing import Any
@@ -12,6 +13,13 @@ from typing import Any
 #: Keys of rustdoc's JSON that are compared separately, or that callers do not depend on.
 IGNORED = {"impls", "implementations", "items", "variants", "kind", "has_body", "is_const", "const", "expr", "discriminant"}
 INCIDENTAL_TRAITS = {"Freeze", "UnsafeUnpin", "UnwindSafe", "RefUnwindSafe", "StructuralPartialEq", "TrivialClone"}
+#: Changed signatures that mean the same to callers, by `digest`, so that a further change is reported.
+EQUIVALENT = {
+    # `raft::types::Config`: openraft 0.10.2 names two types that it used to fix, and their defaults are those types.
+    "d23fddca2f16c83d",
+    # `raft::types::Payload`: `EntryPayload` has other parameters, and the alias has the same variants and fields.
+    "ef5a6cba5f34c961",
+}
 Item = dict[str, Any]
 
 
@@ -98,6 +106,10 @@ class Api:
             yield from self.facts(f"{path}::{member['name']}", member)
 
 
+def digest(name: str, signature: str) -> str:
+    return hashlib.sha256(f"{name} {signature}".encode()).hexdigest()[:16]
+
+
 def breaks(released: dict[str, Any], current: dict[str, Any]) -> dict[str, str]:
     """Describes each incompatible change, by path. The arguments are rustdoc's JSON, by crate."""
     old, new = Api(released), Api(current)
@@ -112,7 +124,7 @@ def breaks(released: dict[str, Any], current: dict[str, Any]) -> dict[str, str]:
             continue
         after = set(new.facts(path, new.public[path]))
         for name, before in old.facts(path, old.public[path]):
-            if (name, before) not in after:
+            if (name, before) not in after and digest(name, dict(after).get(name, "")) not in EQUIVALENT:
                 found[name] = f"changed\n  from {before}\n  to   {dict(after)[name]}" if name in dict(after) else "removed"
             exposed = set(re.findall(r"kontiki_api(?:::\w+)+", before))
             if any(label not in paths for label in exposed):

@@ -1,7 +1,7 @@
 """Generates rustdoc JSON for the working tree and for released commits.
 
-It calls the compiler directly, with the dependencies that Cargo has checked for the working tree. Cargo would check them again
-for each release, whose features and profiles differ. A release must therefore compile with the working tree's dependencies.
+It calls rustdoc directly, with the dependencies that `cargo check` has left in the shared target directory. `cargo doc` would
+select other features, and check them again.
 """
 
 import json
@@ -15,12 +15,14 @@ from typing import Any
 CRATES = ["kontiki_proto", "kontiki_store", "kontiki_client", "kontiki_api", "kontiki_host"]
 #: Checks only the store and the client, with the features of the lint, whose dependencies it therefore shares.
 CHECK = "cargo check --locked --workspace --features kontiki-store/simulation --test simulation --example deployment"
+#: The same for a release, which may lack those targets.
+CHECK_RELEASE = "cargo check --locked --package kontiki-store --package kontiki-client"
 #: Cargo's `compiler-artifact` messages.
 Artifacts = list[dict[str, Any]]
 
 
-def check_workspace() -> Artifacts:
-    lines = subprocess.check_output([*CHECK.split(), "--message-format=json-render-diagnostics"]).splitlines()
+def check(source: Path, command: str) -> Artifacts:
+    lines = subprocess.check_output([*command.split(), "--message-format=json-render-diagnostics"], cwd=source).splitlines()
     return [message for message in map(json.loads, lines) if message["reason"] == "compiler-artifact"]
 
 
@@ -28,13 +30,13 @@ def find_library(dependency: dict[str, Any], artifacts: Artifacts) -> Path:
     """Cargo builds procedural macros and build dependencies, and writes only the metadata of other dependencies."""
     suffixes = (".so", ".rlib" if dependency["kind"] == "build" else ".rmeta")
     name = f"#{dependency['name']}@"
-    # A release may require a version that the working tree has since replaced.
+    # The required version decides between several, but may be lower than the locked one.
     for package in (name + dependency["req"].strip("^=*"), name):
         for artifact in artifacts:
             is_library = artifact["target"]["kind"][0] in ("lib", "rlib", "proc-macro")
             if is_library and package in artifact["package_id"] and artifact["filenames"][0].endswith(suffixes):
                 return Path(artifact["filenames"][0])
-    raise FileNotFoundError(f"the working tree has no dependency {dependency['name']} {dependency['req']}.")
+    raise FileNotFoundError(f"Cargo did not check the dependency {dependency['name']} {dependency['req']}.")
 
 
 def document(source: Path, artifacts: Artifacts, output: Path) -> None:
@@ -72,13 +74,14 @@ def document(source: Path, artifacts: Artifacts, output: Path) -> None:
         run(crate, "rustdoc", *unstable, *arguments(crate), RUSTC_BOOTSTRAP="1")
 
 
-def of_tree(source: Path, artifacts: Artifacts) -> dict[str, Any]:
+def of_tree(source: Path, check_command: str = CHECK) -> dict[str, Any]:
+    artifacts = check(source, check_command)
     with tempfile.TemporaryDirectory() as output:
         document(source, artifacts, Path(output))
         return {path.stem: json.loads(path.read_bytes()) for path in sorted(Path(output).glob("kontiki_*.json"))}
 
 
-def of_commit(commit: str, artifacts: Artifacts) -> Any:
+def of_commit(commit: str) -> Any:
     """The result is cached for each compiler version, because the format is unstable."""
     cache = os.environ.get("KONTIKI_CACHE") or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "kontiki")
     compiler = subprocess.check_output(["rustdoc", "--version"], text=True).split()[1]
@@ -86,8 +89,9 @@ def of_commit(commit: str, artifacts: Artifacts) -> Any:
     if not cached.exists():
         print(f"documenting the released commit {commit[:8]} into {cached} (once)", flush=True)
         with tempfile.TemporaryDirectory(dir=cache) as source:
-            subprocess.run(["tar", "-xC", source], input=subprocess.check_output(["git", "archive", commit]), check=True)
+            # Without new times, Cargo would accept the crates of another release that has the same version number.
+            subprocess.run(["tar", "-xmC", source], input=subprocess.check_output(["git", "archive", commit]), check=True)
             staged = Path(source, cached.name)
-            staged.write_text(json.dumps(of_tree(Path(source), artifacts)))
+            staged.write_text(json.dumps(of_tree(Path(source), CHECK_RELEASE)))
             staged.replace(cached)
     return json.loads(cached.read_bytes())

@@ -25,7 +25,7 @@ RELEASES = ("0.1.0", "0.2.0", "0.3.0")
 SIMULATION = "cargo test --locked --workspace --features kontiki-store/simulation --test simulation"
 #: The cluster tests that have no stage of their own.
 GENERAL = "not test(/^(postgres|upgrade)::/)"
-#: The cluster tests of `make test`: each component, kills of servers and nodes, and the gRPC clients. `make test-more` has the rest.
+#: The cluster tests of `make test`: each component, kills of servers and nodes, and the gRPC clients.
 CORE = (
     "test(/^(chaos|grpc::clients|local_cluster::tutorial|anywhere::(rootless|simulated))::/)"
     " | test(/^machines::five_machines/) | test(/^end_to_end::/) - test(/^end_to_end::(on_etcd|fail_points)::/)"
@@ -79,7 +79,8 @@ def lint_shell() -> Results:
         "shellcheck --external-sources .ci/run examples/autoscaling/*.sh tools/{deb/*,fuzz/*.sh,vm/*.sh,profile/rustc.sh}"
         " tools/bench/{scale,pod-cost,ingress,kubernetes,bind,node,peers,failover}.sh"
         " tools/{check,client,container}-tools.sh tools/*arm64*.sh"
-        " tools/{adopt-build,conda-forge,dashboard,dist,env,image,kubectl,local-cluster,released-build,seaweedfs,setup,test-install,test-vm}.sh"
+        " tools/{adopt-build,conda-forge,dashboard,dist,env,image,kubectl,local-cluster}.sh"
+        " tools/{released-build,seaweedfs,setup,test-install,test-vm}.sh"
         " tools/ecosystem/*.sh"
     )
 
@@ -158,10 +159,10 @@ def upgrades(binary: Path) -> Results:
 
 
 def api_compatibility() -> Results:
-    artifacts, results = rustdoc.check_workspace(), Results()
-    current = rustdoc.of_tree(Path.cwd(), artifacts)
+    results = Results()
+    current = rustdoc.of_tree(Path.cwd())
     for version in RELEASES:
-        released = rustdoc.of_commit(output("tools/released-build.sh", version, "--commit"), artifacts)
+        released = rustdoc.of_commit(output("tools/released-build.sh", version, "--commit"))
         breaks = public_api.breaks(released, current)
         for path, change in breaks.items():
             print(f"since {version}: {path} {change}")
