@@ -141,10 +141,11 @@ mod tests {
         let found = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             open_network();
-            UNPRIVILEGED_SYSCTLS.map(|(name, _)| fs::read_to_string(sysctl_path(name).unwrap()).unwrap())
+            ["ip_unprivileged_port_start", "ping_group_range"]
+                .map(|name| fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap())
         });
         let found = found.join().unwrap().map(|value| value.split_whitespace().collect::<Vec<_>>().join(" "));
-        assert_eq!(found, UNPRIVILEGED_SYSCTLS.map(|(_, value)| value));
+        assert_eq!(found, ["0", "0 2147483647"]);
     }
 
     #[test]
