@@ -24,7 +24,7 @@ has_sudo() {
   sudo -n true 2>/dev/null || { [ -t 0 ] && sudo -v -p 'password for sudo, or Ctrl-D for simulated nodes: '; }
 }
 
-mode=$("$kontiki" list 2>/dev/null | awk -v name="$name" 'NR > 1 && $1 == name { print $NF; exit }')
+mode=$("$kontiki" list 2>/dev/null | awk -v name="$name" 'NR > 1 && $1 == name { print ($6 ~ /^(rootless|simulated)$/ ? $6 : "root"); exit }')
 if [ "$action" = down ]; then
   [ "$mode" = root ] || as_root=()
   exec "${as_root[@]}" "$kontiki" down "$@"

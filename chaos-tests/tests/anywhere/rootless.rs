@@ -124,5 +124,5 @@ fn refusals(host: &Host) -> Result<()> {
     });
     let listed = user.shell("kontiki list");
     as_root(&["down"])?;
-    checked.and(contains(&listed?, "running    1         0        6443    root"))
+    checked.and(contains(&listed?, "running    1         0        6443\n"))
 }
