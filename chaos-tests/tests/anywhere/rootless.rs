@@ -32,7 +32,8 @@ fn lifecycle(host: &Host) -> Result<()> {
     host.write("counter.yaml", COUNTER)?;
     let count = |expected: u32| {
         let get = |path: &str| user.shell(&format!("kontiki exec counter -- demo get http://counter.default/{path}"));
-        wait("the counter responds", || get(""))?;
+        // After a restart, the Service has the pod's former address until its status is updated.
+        wait("the counter responds", || contains(&get("")?, "Hello from counter"))?;
         contains(&get("count")?, &format!("{expected} from counter"))
     };
     contains(&user.shell("kontiki doctor")?, "can run in the mode rootless")?;
