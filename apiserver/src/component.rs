@@ -95,7 +95,8 @@ mod tests {
             (code, String::from_utf8(answer.into_body().collect().await.unwrap().to_bytes().to_vec()).unwrap())
         };
         let ask = async |user: &UserInfo, path| ask_as(user, None, path).await;
-        let (nobody, admin) = (UserInfo::anonymous(), UserInfo::authenticated("admin", ["system:masters"]));
+        let nobody = UserInfo::anonymous();
+        let admin = UserInfo::authenticated("admin", ["system:masters"]);
         assert_eq!(ask(&nobody, "/healthz").await, (200, "ok".to_owned()));
         assert_eq!(ask(&nobody, "/metrics").await.0, 403);
         let (code, page) = ask(&admin, "/metrics").await;

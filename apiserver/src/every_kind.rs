@@ -137,7 +137,8 @@ impl LifecycleCheck<'_> {
     async fn live(&self) {
         let key = self.resource.key;
         let namespace = if key.namespaced { "default" } else { "" };
-        let (collection, object) = (key.path(namespace, ""), key.path(namespace, name(self.resource)));
+        let collection = key.path(namespace, "");
+        let object = key.path(namespace, name(self.resource));
         let mut sent = body(self.resource);
         sent["kind"] = json!(key.kind);
         sent["apiVersion"] = json!(key.api_version());
@@ -159,7 +160,8 @@ impl LifecycleCheck<'_> {
         // Some kinds increment their generation when labels change.
         let is_label_counted = self.resource.strategy.counted_metadata() == Some("labels");
         for (field, same) in [("resourceVersion", false), ("generation", !is_label_counted), ("uid", true)] {
-            let (before, after) = (&read["metadata"][field], &updated["metadata"][field]);
+            let before = &read["metadata"][field];
+            let after = &updated["metadata"][field];
             self.expect((before == after) == same, || format!("update: {field} {before} {after}"));
         }
         let patch = json!({"metadata": {"annotations": {"a": "b"}}});

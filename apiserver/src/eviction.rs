@@ -44,7 +44,8 @@ const PROCESSING_SECONDS: u32 = 10;
 pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept_without_tables(&call.headers)?;
     let mut eviction = body::value(call, "Eviction")?;
-    let (name, version) = (call.info.name.as_str(), text(&eviction, "/apiVersion"));
+    let name = call.info.name.as_str();
+    let version = text(&eviction, "/apiVersion");
     if !matches!(version, "" | "policy/v1" | "policy/v1beta1") {
         let scheme = "k8s.io/kubernetes/pkg/api/legacyscheme/scheme.go:30";
         let message = format!("no kind \"Eviction\" is registered for version {version:?} in scheme {scheme:?}");
@@ -225,7 +226,8 @@ fn shortage(budget: &Value) -> String {
     let reported = reported.filter(|(_, message)| !message.is_empty());
     let not_now = format!("The disruption budget {name} does not allow evicting pods currently");
     let number = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
-    let (needs, has) = (number("desiredHealthy"), number("currentHealthy"));
+    let needs = number("desiredHealthy");
+    let has = number("currentHealthy");
     match reported {
         Some(("SyncFailed", why)) => format!("{not_now} because it failed sync: {why}"),
         _ if has <= needs => format!("The disruption budget {name} needs {needs} healthy pods and has {has} currently"),
@@ -246,7 +248,8 @@ fn check_preconditions(pod: &Value, options: &Value) -> Result<(), Status> {
         );
         Err(Status::conflict("", "Pod", meta::name(pod), &why))
     };
-    let (uid, version) = (text(options, "/preconditions/uid"), text(options, "/preconditions/resourceVersion"));
+    let uid = text(options, "/preconditions/uid");
+    let version = text(options, "/preconditions/resourceVersion");
     if !uid.is_empty() && uid != meta::uid(pod) {
         return conflict("UID", uid, meta::uid(pod), "deleted and then recreated");
     }

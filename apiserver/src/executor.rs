@@ -162,14 +162,17 @@ mod tests {
                 let _ = to.send(());
             }
         };
-        let ((go, waits), (done, mut ended)) = (oneshot::channel(), oneshot::channel());
+        let (go, waits) = oneshot::channel();
+        let (done, mut ended) = oneshot::channel();
         go.send(()).ok();
         turns.execute(answer(waits, done));
         assert!(ended.try_recv().is_ok(), "a request that does not wait completes inline");
 
-        let ((go, waits), (done, ended)) = (oneshot::channel(), oneshot::channel());
+        let (go, waits) = oneshot::channel();
+        let (done, ended) = oneshot::channel();
         turns.execute(answer(waits, done));
-        let ((second_go, second_waits), (second_done, mut second_ended)) = (oneshot::channel(), oneshot::channel());
+        let (second_go, second_waits) = oneshot::channel();
+        let (second_done, mut second_ended) = oneshot::channel();
         second_go.send(()).ok();
         turns.execute(answer(second_waits, second_done));
         assert!(second_ended.try_recv().is_err(), "a concurrent request is spawned on its own task");
@@ -180,7 +183,8 @@ mod tests {
 
     #[tokio::test]
     async fn connection_is_idle_only_after_response_is_sent() {
-        let (turns, time) = (RequestExecutor::default(), Duration::from_millis(10));
+        let turns = RequestExecutor::default();
+        let time = Duration::from_millis(10);
         let idle = async |longest: u32| tokio::time::timeout(time * longest, turns.idle(time)).await.is_ok();
         let turn = turns.begin();
         assert!(!idle(5).await, "the connection is active while a request executes");

@@ -151,7 +151,10 @@ fn parse(entry: &str) -> Option<Entry> {
         "*/*" => (Encoding::Json, 0),
         _ => return None,
     };
-    let (mut form, mut group, mut version, mut pretty) = ("", "", "", false);
+    let mut form = "";
+    let mut group = "";
+    let mut version = "";
+    let mut pretty = false;
     for (name, value) in parts.clone().filter_map(|part| part.split_once('=')) {
         match name {
             "as" => form = value,

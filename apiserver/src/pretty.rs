@@ -46,7 +46,9 @@ pub async fn indented(answer: Response<Body>) -> Response<Body> {
 /// Re-indents JSON with two spaces. Does not panic on invalid JSON.
 fn indent(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
-    let (mut depth, mut in_text, mut escaped) = (0usize, false, false);
+    let mut depth = 0usize;
+    let mut in_text = false;
+    let mut escaped = false;
     let line = |out: &mut Vec<u8>, depth: usize| {
         out.push(b'\n');
         out.extend(std::iter::repeat_n(b' ', depth * 2));

@@ -50,7 +50,8 @@ impl RequestInfo {
         };
         for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let (name, value) = (decode(&name.replace('+', " ")), decode(&value.replace('+', " ")));
+            let name = decode(&name.replace('+', " "));
+            let value = decode(&value.replace('+', " "));
             info.add_parameter(name, value);
         }
         // Decode before splitting, as backends do, so that the authorized path is the one that is served.

@@ -77,7 +77,8 @@ impl http_body::Body for Pieces {
         if self.next == self.all.len() {
             return Poll::Ready(None);
         }
-        let (rest, mut size) = (&self.all[self.next..], 0);
+        let rest = &self.all[self.next..];
+        let mut size = 0;
         let fitting = rest.iter().take_while(|chunk| {
             size += chunk.size();
             size <= COALESCE_BYTES

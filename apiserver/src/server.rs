@@ -86,7 +86,9 @@ async fn accept(
             accepted = listener.accept() => accepted.and_then(|(stream, _)| with_room(stream)).map(Accepted::Port),
             handed = next_handed(handover.as_ref()) => handed,
         };
-        let (tls, server, shutdown) = (tls.subscribe(), server.clone(), shutdown.clone());
+        let tls = tls.subscribe();
+        let server = server.clone();
+        let shutdown = shutdown.clone();
         match accepted {
             Ok(Accepted::Port(stream)) => {
                 tcp::prepare(&stream);
@@ -128,7 +130,9 @@ async fn accept_for_component(tls: TlsSource, server: Server, shutdown: Cancella
         match accepted {
             Ok((stream, address)) => {
                 tcp::prepare(&stream);
-                let (tls, server, shutdown) = (tls.subscribe(), server.clone(), shutdown.clone());
+                let tls = tls.subscribe();
+                let server = server.clone();
+                let shutdown = shutdown.clone();
                 connections.spawn(connection::serve(stream, Some(caller(address)), tls, server, shutdown));
             }
             Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,

@@ -145,8 +145,10 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     let keys = Arc::clone(&options.service_account_keys);
     crate::auth::token_secrets::start(storage.clone(), Arc::clone(&keys), shutdown.clone());
     let authenticator = Authenticator::new(keys, options.issuer.clone(), settings.audiences.clone(), objects);
-    let (name, mut metrics) = (format!("apiserver-{}", options.advertise), metrics);
-    let (issuers, file) = (settings.issuers.clone(), settings.issuers_file.clone());
+    let name = format!("apiserver-{}", options.advertise);
+    let mut metrics = metrics;
+    let issuers = settings.issuers.clone();
+    let file = settings.issuers_file.clone();
     let issuers = Issuers::start(issuers, file, &name, &mut metrics, &shutdown);
     let authenticator = authenticator.with_front_proxy(options.trust.front_proxy.clone()).with(settings).with_issuers(issuers);
     metrics.register_collector(Box::new(Objects(Arc::clone(&storage.caches))));

@@ -43,7 +43,8 @@ async fn watch(handle: &Handle, from: i64) -> Body {
 
 /// Reads at least `count` watch events and returns their object names.
 async fn names(body: &mut Body, count: usize) -> Vec<String> {
-    let (mut text, mut names) = (Vec::new(), Vec::new());
+    let mut text = Vec::new();
+    let mut names = Vec::new();
     while names.len() < count {
         text.extend(body.frame().await.unwrap().unwrap().into_data().unwrap());
         let lines: Vec<Value> = text.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect();
@@ -80,7 +81,8 @@ async fn write_on_one_server_is_readable_on_all() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn partitioned_server_reports_unavailable_and_recovers_without_missing_events() {
     let (servers, cut, other) = with_namespace().await;
-    let (alone, quorum) = (&servers.handles[cut], &servers.handles[other]);
+    let alone = &servers.handles[cut];
+    let quorum = &servers.handles[other];
     let first = create(quorum, "first").await;
     let mut before = watch(alone, first - 1).await;
     assert_eq!(names(&mut before, 1).await, ["first"]);
@@ -88,7 +90,8 @@ async fn partitioned_server_reports_unavailable_and_recovers_without_missing_eve
     let second = create(quorum, "second").await;
 
     // Reads of a newer version wait and then fail; `resourceVersion=0` is still served from the cache.
-    let (ahead, newest) = (format!("{MAPS}?resourceVersion={second}&resourceVersionMatch=NotOlderThan"), format!("{MAPS}/first"));
+    let ahead = format!("{MAPS}?resourceVersion={second}&resourceVersionMatch=NotOlderThan");
+    let newest = format!("{MAPS}/first");
     let (ahead, newest) = tokio::join!(get(alone, &ahead), get(alone, &newest));
     assert_eq!(ahead.code, StatusCode::GATEWAY_TIMEOUT, "{}", ahead.json());
     assert_eq!(ahead.json()["details"]["causes"][0]["reason"], "ResourceVersionTooLarge");

@@ -97,7 +97,8 @@ mod tests {
     use super::*;
 
     fn told(texts: impl IntoIterator<Item = String>) -> Vec<String> {
-        let (warnings, mut headers) = (Warnings::default(), HeaderMap::new());
+        let warnings = Warnings::default();
+        let mut headers = HeaderMap::new();
         warnings.extend(texts);
         warnings.write(&mut headers);
         headers.get_all(header::WARNING).iter().map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect()

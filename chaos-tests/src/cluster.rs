@@ -140,7 +140,9 @@ impl Cluster {
     pub fn up(&self) -> Result<String> {
         let mirrors = self.directory.path().join("registries.yaml");
         let mirrors = mirrors.to_str().context("the folder has a name")?;
-        let (port, servers, agents) = (self.place.port.to_string(), self.size.servers.to_string(), self.size.agents.to_string());
+        let port = self.place.port.to_string();
+        let servers = self.size.servers.to_string();
+        let agents = self.size.agents.to_string();
         let name = &self.place.name;
         let shape = ["--name", name, "--port", &port, "--servers", &servers, "--agents", &agents, "--registries", mirrors];
         self.run(&[&["up"], shape.as_slice()].concat())
@@ -265,7 +267,8 @@ impl Drop for Cluster {
 
 /// Returns a command's standard output, or an error with all its output if it failed.
 pub fn text(output: &Output) -> Result<String> {
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     if output.status.success() { Ok(out.into_owned()) } else { bail!("{out}{err}") }
 }
 

@@ -61,7 +61,8 @@ impl Vendor {
         let kubelet = cluster.node(node).join("agent/kubelet");
         let mounts = format!("--mount=/proc/{}/ns/mnt", init(cluster, node)?);
         in_node(&mounts, &format!("mkdir -p $(dirname {CDI_SPEC_PATH}) && cat > {CDI_SPEC_PATH}"), CDI_SPEC)?;
-        let (calls, mut sockets) = (Calls::default(), Sockets::new()?);
+        let calls = Calls::default();
+        let mut sockets = Sockets::new()?;
         let driver = Server::builder().add_service(DraPluginServer::new(Driver(Arc::clone(&calls))));
         let introduced = driver.add_service(Introduction::server("DRAPlugin", DRIVER, "v1.DRAPlugin"));
         sockets.serve(&kubelet.join("plugins_registry/devices.sock"), introduced)?;

@@ -67,7 +67,8 @@ impl<'a> Machine<'a> {
             ip(&format!("link add {BRIDGE} address 02:00:00:00:00:fe up type bridge"))?;
             ip(&format!("address add {GATEWAY}/24 dev {BRIDGE}"))?;
         }
-        let (address, binary) = (format!("192.0.2.{number}"), binary().context("no binary")?);
+        let address = format!("192.0.2.{number}");
+        let binary = binary().context("no binary")?;
         let mut machine =
             Self { host, name: name.to_owned(), address, binary, environment: Vec::new(), power: None, service: None };
         machine.boot()?;
@@ -103,7 +104,8 @@ impl<'a> Machine<'a> {
 
     /// Boots the machine without starting a server or agent.
     pub fn boot(&mut self) -> Result<()> {
-        let (disk, booted) = (self.disk(), self.disk().join("booted"));
+        let disk = self.disk();
+        let booted = self.disk().join("booted");
         fs::create_dir_all(&disk)?;
         fs::write(disk.join("kubelet.yaml"), NO_DISK_EVICTION)?;
         drop(fs::remove_file(&booted));

@@ -60,7 +60,9 @@ impl Introduction {
     /// Creates the service for a plugin that is served on the registration socket itself.
     #[must_use]
     pub fn server(kind: &str, name: &str, version: &str) -> RegistrationServer<Self> {
-        let (r#type, name, supported_versions) = (kind.to_owned(), name.to_owned(), vec![version.to_owned()]);
+        let r#type = kind.to_owned();
+        let name = name.to_owned();
+        let supported_versions = vec![version.to_owned()];
         RegistrationServer::new(Self(PluginInfo { r#type, name, endpoint: String::new(), supported_versions }))
     }
 }

@@ -64,14 +64,17 @@ pub const PULLS: &str = "example.com/pulls";
 pub fn provider(directory: &Path) -> Result<Vec<(&'static str, String)>> {
     let configuration = directory.join("credentials.yaml");
     let version = "credentialprovider.kubelet.k8s.io/v1";
-    let (host, (user, password), may) = (private_host(), USER, directory.join(NODES_MAY));
+    let host = private_host();
+    let (user, password) = USER;
+    let may = directory.join(NODES_MAY);
     let login = format!(r#""{host}": {{"username": "{user}", "password": "{password}"}}"#);
     let answer = |auth: &str| {
         format!(
             r#"{{"kind": "CredentialProviderResponse", "apiVersion": "{version}", "cacheKeyType": "Image", "cacheDuration": "0s", "auth": {{{auth}}}}}"#
         )
     };
-    let (yes, no) = (answer(&login), answer(""));
+    let yes = answer(&login);
+    let no = answer("");
     let is_known = format!("grep '\"{PULLS}\":\"yes\"' | grep -q '\"serviceAccountToken\":\"ey'");
     for (name, condition) in [("credentials", format!("[ -e '{}' ]", may.display())), ("accounts", is_known)] {
         let program = directory.join(name);

@@ -54,7 +54,8 @@ fn missing_requirement() -> Option<&'static str> {
 
 /// Runs the tests that the command line selects from the named suites.
 pub fn run(suites: impl IntoIterator<Item = (&'static str, Vec<Case>)>) -> ExitCode {
-    let (arguments, missing) = (Arguments::from_args(), missing_requirement());
+    let arguments = Arguments::from_args();
+    let missing = missing_requirement();
     // nextest determines skipped tests from the `--list` output, and would count a skip at run time as a pass.
     let must_run = arguments.list || arguments.ignored || std::env::var_os("NEXTEST").is_some();
     let trial = |suite: &str, case: Case| {

@@ -19,7 +19,8 @@ const PATCH_ARTIFACT_SUFFIXES: [&str; 2] = [".orig", ".rej"];
 
 fn walk(directory: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).unwrap().flatten() {
-        let (path, name) = (entry.path(), entry.file_name());
+        let path = entry.path();
+        let name = entry.file_name();
         let is_left = PATCH_ARTIFACT_SUFFIXES.iter().any(|end| name.to_string_lossy().ends_with(end));
         assert!(!is_left, "{} was left behind", path.display());
         if path.is_dir() && name != "target" && name != ".git" && name != "node_modules" {

@@ -26,7 +26,8 @@ struct Heap;
 // SAFETY: mimalloc returns null or a block of the requested size and alignment, and any thread may free any of its blocks.
 unsafe impl GlobalAlloc for Heap {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let (size, align) = (layout.size(), layout.align());
+        let size = layout.size();
+        let align = layout.align();
         // SAFETY: a layout's alignment is a power of two.
         unsafe { if align <= MIN_ALIGNMENT { mi_malloc(size) } else { mi_malloc_aligned(size, align) } }.cast()
     }
@@ -37,7 +38,8 @@ unsafe impl GlobalAlloc for Heap {
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        let (block, align) = (block.cast(), layout.align());
+        let block = block.cast();
+        let align = layout.align();
         // SAFETY: a layout's alignment is a power of two, and the caller guarantees that this allocator returned the block.
         unsafe { if align <= MIN_ALIGNMENT { mi_realloc(block, size) } else { mi_realloc_aligned(block, size, align) } }.cast()
     }
@@ -105,7 +107,8 @@ mod tests {
         #[derive(Clone)]
         #[repr(align(256))]
         struct Wide(u8);
-        let (mut words, mut wide) = (Vec::new(), Vec::new());
+        let mut words = Vec::new();
+        let mut wide = Vec::new();
         for number in 0..=u8::MAX {
             words.push(u64::from(number));
             wide.push(Wide(number));

@@ -16,7 +16,8 @@ pub fn group_commands(program: Command) -> Command {
     let groups =
         [("Cluster", named(CLUSTER)), ("Workloads", named(WORKLOADS)), ("Operations", visible().filter(is_operation).collect())];
     let width = visible().map(|command| command.get_name().len()).max().unwrap_or(0);
-    let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
+    let header = program.get_styles().get_header();
+    let literal = program.get_styles().get_literal();
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (title, commands) in groups {
         template += &format!("\n{header}{title}:{header:#}\n");

@@ -47,7 +47,8 @@ async fn run(client: Client, cancel: CancellationToken) {
     let roles = Reflector::start(client.clone(), CLUSTER_ROLES, ReflectorOptions::default(), on_change, cancel.clone());
     roles.synced().await;
     let reconcile = move |_: ObjectKey| {
-        let (client, roles) = (client.clone(), roles.list());
+        let client = client.clone();
+        let roles = roles.list();
         async move { reconcile(&client, &roles).await }
     };
     crate::run::run(queue, "clusterrole_aggregation", cancel, reconcile).await;
@@ -96,7 +97,8 @@ mod tests {
     #[test]
     fn aggregated_role_gets_deduplicated_rules_of_selected_roles() {
         let role = |value: Value| Arc::new(serde_json::from_value::<ClusterRole>(value).unwrap());
-        let (get, list) = (json!({"verbs": ["get"]}), json!({"verbs": ["list"]}));
+        let get = json!({"verbs": ["get"]});
+        let list = json!({"verbs": ["list"]});
         let part = |name: &str, rules: Value| role(json!({"metadata": {"name": name, "labels": {"to": "view"}}, "rules": rules}));
         let view = |rules: Value| {
             let selectors = json!({"clusterRoleSelectors": [{"matchLabels": {"to": "view"}}]});

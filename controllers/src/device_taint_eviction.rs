@@ -107,7 +107,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     };
     let add = Arc::clone(&queue);
     context.pods.on_change(move |change| {
-        let (old, new) = (change.old.as_ref(), change.new.as_ref());
+        let old = change.old.as_ref();
+        let new = change.new.as_ref();
         let placed = new.filter(|pod| !pod.spec.node_name.is_empty() && pod.device_claims().next().is_some());
         let is_known = old.is_some_and(|old| {
             new.is_some_and(|new| old.spec.node_name == new.spec.node_name && old.device_claims().eq(new.device_claims()))
@@ -118,17 +119,20 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     });
     let add = Arc::clone(&queue);
     context.resource_claims.on_version(move |claim| users(claim).into_iter().for_each(|pod| add.add(pod)));
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     context.device_slices.on_change(move |change| {
         let Some(slice) = change.new.as_ref().or(change.old.as_ref()) else { return };
-        let (driver, pool) = (&slice.spec.driver, &slice.spec.pool.name);
+        let driver = &slice.spec.driver;
+        let pool = &slice.spec.pool.name;
         let mut slices = all.device_slices.of_pool(driver, pool);
         slices.extend(change.old.clone());
         if slices.iter().any(|slice| !slice.spec.devices.is_empty()) {
             all.resource_claims.of_pool(driver, pool).iter().flat_map(|claim| users(claim)).for_each(|pod| add.add(pod));
         }
     });
-    let (context, waiting) = (Arc::clone(context), Waiting::default());
+    let context = Arc::clone(context);
+    let waiting = Waiting::default();
     Box::pin(async move {
         let reconcile = move |key| reconcile(Arc::clone(&context), Arc::clone(&waiting), key);
         run::run(queue, "device_taint_eviction", cancel, reconcile).await;
@@ -154,7 +158,8 @@ async fn reconcile(context: Arc<Context>, waiting: Waiting, key: ObjectKey) -> R
         waiting.lock().remove(&key);
         return Ok(None);
     };
-    let (meta, now) = (&pod.metadata, Timestamp::now());
+    let meta = &pod.metadata;
+    let now = Timestamp::now();
     let tell = |message: &str| {
         let object = reference(meta, PODS);
         context.recorder.by("device-taint-eviction-controller").event(

@@ -124,7 +124,8 @@ pub async fn added(client: &Client) -> Result<Added, Error> {
         let found = get::<Resources>(client, format!("/apis/{group}/{version}")).await;
         (group, version, found)
     });
-    let (mut added, mut seen) = (Added::default(), built_in().map(|key| (key.group, key.plural)).collect::<HashSet<_>>());
+    let mut added = Added::default();
+    let mut seen = built_in().map(|key| (key.group, key.plural)).collect::<HashSet<_>>();
     for (group, version, found) in join_all(calls).await {
         match found {
             Ok(found) => {

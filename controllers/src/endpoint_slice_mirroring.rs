@@ -219,7 +219,8 @@ mod tests {
     #[test]
     fn ports_of_the_same_addresses_share_a_slice() {
         let subset = |name: &str, ready: Value, unready: Value| json!({"addresses": ready, "notReadyAddresses": unready, "ports": [{"name": name, "port": 80}]});
-        let (a, b) = (json!({"ip": "10.0.0.1"}), json!({"ip": "10.0.0.2"}));
+        let a = json!({"ip": "10.0.0.1"});
+        let b = json!({"ip": "10.0.0.2"});
         let subsets = json!([
             subset("x", json!([a]), json!([])),
             subset("y", json!([a]), json!([])),

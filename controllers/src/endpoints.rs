@@ -129,7 +129,8 @@ fn truncate(mut lists: Vec<&mut Vec<Value>>, mut capacity: usize) -> usize {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint");
     run::enqueue_changed(&context.services, &queue);
-    let (add, pods) = (Arc::clone(&queue), Arc::clone(&context.pods));
+    let add = Arc::clone(&queue);
+    let pods = Arc::clone(&context.pods);
     let enqueue = move |key| add.add_after(key, run::batch_period(pods.count()));
     endpoint_slice::on_services_of_pods(&context.services, &context.pods, enqueue.clone());
     context.endpoints.on_version(move |endpoints| {

@@ -47,7 +47,8 @@ impl Drop for PendingCreate<'_> {
 impl Expectations {
     /// Counts a pod that is about to be created.
     pub fn expect_create<'a>(&'a self, owner: &'a Meta) -> PendingCreate<'a> {
-        let (mut all, now) = (self.0.lock(), Instant::now());
+        let mut all = self.0.lock();
+        let now = Instant::now();
         all.retain(|_, (_, until)| now < *until);
         let count = all.get(&key_of(owner)).map_or(0, |(count, _)| *count);
         all.insert(key_of(owner), (count + 1, now + TIMEOUT));
@@ -133,7 +134,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn expectation_ends_on_failure_watch_event_or_timeout() {
-        let (expectations, owner) = (Expectations::default(), Meta::default());
+        let expectations = Expectations::default();
+        let owner = Meta::default();
         drop(expectations.expect_create(&owner));
         assert_eq!(expectations.wait_of(&owner), None, "a failed create withdraws the expectation");
         let pending = expectations.expect_create(&owner);

@@ -140,7 +140,8 @@ impl Namespace {
 }
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let (client, name) = (context.client(), &key.name);
+    let client = context.client();
+    let name = &key.name;
     if !context.namespaces.get("", name).is_some_and(|namespace| namespace.waits_for_us()) {
         return Ok(None);
     }
@@ -299,7 +300,8 @@ mod tests {
             "spec": {"containers": [{"name": "c", "image": "i"}]}});
         for (has_pod, plural, is_enabled) in [(true, "pods", true), (true, "configmaps", false), (false, "configmaps", true)] {
             let objects = [ending()].into_iter().chain(has_pod.then(|| pod.clone()));
-            let (documents, path) = ([("/apis", json!({"groups": []}))], format!("/api/v1/namespaces/n/{plural}"));
+            let documents = [("/apis", json!({"groups": []}))];
+            let path = format!("/api/v1/namespaces/n/{plural}");
             let times = testing::requests_within(&[start], objects, documents, Duration::from_secs(1), &path).await;
             assert_eq!(times > 0, is_enabled, "{plural}, with a pod: {has_pod}");
         }
@@ -308,7 +310,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn recreated_namespace_keeps_its_content() {
         let new = json!({"metadata": {"name": "n", "uid": "new"}, "spec": {"finalizers": [FINALIZER]}});
-        let (documents, time) = ([("/api/v1/namespaces/n", new)], Duration::from_secs(1));
+        let documents = [("/api/v1/namespaces/n", new)];
+        let time = Duration::from_secs(1);
         assert_eq!(testing::requests_within(&[start], [ending()], documents, time, "/api/v1/namespaces/n/pods").await, 0);
     }
 
@@ -325,7 +328,8 @@ mod tests {
     async fn rejected_deletecollection_falls_back_to_individual_deletes() {
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "n"}});
         let refusal = json!({"kind": "Status", "code": 405, "reason": "MethodNotAllowed"});
-        let (documents, path) = ([("DELETE /api/v1/namespaces/n/configmaps", refusal)], "/api/v1/namespaces/n/configmaps/a");
+        let documents = [("DELETE /api/v1/namespaces/n/configmaps", refusal)];
+        let path = "/api/v1/namespaces/n/configmaps/a";
         assert!(testing::requests_within(&[start], [ending(), map], documents, Duration::from_secs(1), path).await > 0);
     }
 

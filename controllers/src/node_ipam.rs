@@ -138,7 +138,8 @@ fn ranges(node: Option<&Node>) -> &[String] {
 
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-    let (queue, given) = (run::queue("node_ipam"), Arc::<Reservations>::default());
+    let queue = run::queue("node_ipam");
+    let given = Arc::<Reservations>::default();
     let allocator = Arc::clone(&given);
     context.nodes.on_change(move |change| {
         if ranges(change.old.as_deref()) != ranges(change.new.as_deref()) {
@@ -216,7 +217,8 @@ mod tests {
 
     #[test]
     fn nodes_are_scanned_only_after_a_release_or_a_foreign_allocation() {
-        let (networks, mut allocator) = (networks("10.244.0.0/22", MASKS).unwrap(), Allocator::default());
+        let networks = networks("10.244.0.0/22", MASKS).unwrap();
+        let mut allocator = Allocator::default();
         let range = |number: u8| format!("10.244.{number}.0/24");
         assert_eq!(allocator.reserve(&networks, "a", BTreeSet::new), Some(vec![range(0)]));
         allocator.observe("a", &[range(0)]);

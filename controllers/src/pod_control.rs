@@ -213,7 +213,8 @@ pub async fn create_all(
     owner: Owner<'_>,
     pods: &[Value],
 ) -> (usize, Result<(), Error>) {
-    let (mut made, mut batch) = (0, 1);
+    let mut made = 0;
+    let mut batch = 1;
     while made < pods.len() {
         let part = &pods[made..pods.len().min(made + batch)];
         let results = futures::future::join_all(part.iter().map(|pod| create(context, cache, owner, pod))).await;

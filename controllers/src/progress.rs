@@ -36,7 +36,8 @@ fn is_partial(have: &Value, want: &Value, desired: i64) -> bool {
     let mut changed = want.as_object().into_iter().flatten().filter(|(name, new)| differ(&have[name.as_str()], new)).peekable();
     changed.peek().is_some()
         && changed.all(|(name, new)| {
-            let (name, new) = (name.as_str(), new.as_i64().unwrap_or(0));
+            let name = name.as_str();
+            let new = new.as_i64().unwrap_or(0);
             let old = have[name].as_i64().unwrap_or(0);
             (RISING.contains(&name) && (old..desired).contains(&new)) || (FALLING.contains(&name) && (1..old).contains(&new))
         })
@@ -49,7 +50,8 @@ pub struct Progress(Mutex<HashMap<String, Instant>>);
 impl Progress {
     /// If the status should not be written yet, returns the delay after which the caller must reconcile again.
     pub fn defer(&self, uid: &str, have: &Value, want: &Value, desired: i64) -> Option<Duration> {
-        let (mut all, now) = (self.0.lock(), Instant::now());
+        let mut all = self.0.lock();
+        let now = Instant::now();
         let due = all.remove(uid).unwrap_or(now + PERIOD);
         if due <= now || !is_partial(have, want, desired) {
             return None;

@@ -286,7 +286,8 @@ mod tests {
 
     #[test]
     fn repeated_failure_does_not_update_status() {
-        let (mut set, now) = (set(1), Timestamp::UNIX_EPOCH);
+        let mut set = set(1);
+        let now = Timestamp::UNIX_EPOCH;
         let refused = |name: &str| Some(("FailedCreate", format!("pods {name:?} is forbidden: exceeded quota")));
         (set.status, _) = status(&set, &[], refused("rs-a"), now);
         let (again, _) = status(&set, &[], refused("rs-b"), now);
@@ -321,8 +322,8 @@ mod tests {
             let metadata = json!({"name": name, "namespace": "n", "labels": {"app": "web"}, "ownerReferences": [owner]});
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": {"conditions": conditions}})
         };
-        let (objects, is_counted) =
-            ([set, pod("a", ready()), pod("b", json!([]))], |set: &Value| set["status"]["readyReplicas"] == 1);
+        let objects = [set, pod("a", ready()), pod("b", json!([]))];
+        let is_counted = |set: &Value| set["status"]["readyReplicas"] == 1;
         testing::work_until_changed(&[start], objects, [], ("apps/v1/replicasets", "n/rs"), is_counted).await;
     }
 

@@ -118,10 +118,12 @@ fn is_over(pod: &Pod) -> bool {
 
 /// Plans the changes to a claim. `over` holds the UIDs of finished pods.
 fn settle(claim: &ResourceClaim, over: &BTreeSet<String>) -> ClaimPlan {
-    let (meta, status) = (&claim.metadata, &claim.status);
+    let meta = &claim.metadata;
+    let status = &claim.status;
     let users: Vec<User> =
         status.reserved_for.iter().filter(|user| user.resource != "pods" || !over.contains(&user.uid)).cloned().collect();
-    let (changes, is_unused) = (users.len() < status.reserved_for.len(), users.is_empty());
+    let changes = users.len() < status.reserved_for.len();
+    let is_unused = users.is_empty();
     let ends = meta.has_finalizer(FINALIZER) && is_unused && (changes || meta.is_deleted());
     let made_for = meta.controller().filter(|owner| owner.kind == PODS.kind);
     ClaimPlan {
@@ -200,7 +202,8 @@ pub fn start_templates(context: &Arc<Context>, cancel: CancellationToken) -> Box
     context.pods.on_change(move |change| {
         change.new.iter().filter(|pod| !pod.spec.resource_claims.is_empty()).for_each(|pod| add.add(pod.metadata.key()));
     });
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     context.resource_claims.on_change(move |change| {
         pods_concerned(&all, change.old.as_deref(), change.new.as_deref()).into_iter().for_each(|pod| add.add(pod));
     });
@@ -217,7 +220,8 @@ fn pods_concerned(context: &Context, old: Option<&ResourceClaim>, new: Option<&R
         Some(owner) => vec![ObjectKey::new(meta.namespace.clone(), owner.name.clone())],
         None if new.is_none() => Vec::new(),
         None => {
-            let (key, pods) = (meta.key(), context.pods.in_namespace(&meta.namespace));
+            let key = meta.key();
+            let pods = context.pods.in_namespace(&meta.namespace);
             let uses = |pod: &&Arc<Pod>| !pod.spec.node_name.is_empty() && pod.device_claims().any(|claim| claim == key);
             pods.iter().filter(uses).map(|pod| pod.metadata.key()).collect()
         }
@@ -319,7 +323,8 @@ async fn reserve(context: &Context, pod: &Pod) -> Result<(), Error> {
         if claim.status.allocation.is_none() || is_reserved {
             continue;
         }
-        let (name, uid) = (pod.metadata.name.clone(), pod.metadata.uid.clone());
+        let name = pod.metadata.name.clone();
+        let uid = pod.metadata.uid.clone();
         let own = User { resource: PODS.plural.to_owned(), name, uid, ..User::default() };
         let users: Vec<_> = claim.status.reserved_for.iter().chain([&own]).collect();
         let version = &claim.metadata.resource_version;
@@ -402,7 +407,8 @@ mod tests {
     #[test]
     fn generated_name_combines_pod_and_claim_names() {
         assert_eq!(name_prefix("web", "gpu"), "web-gpu-");
-        let (pod, claim) = ("p".repeat(63), "c".repeat(63));
+        let pod = "p".repeat(63);
+        let claim = "c".repeat(63);
         let name = name_prefix(&pod, &claim);
         assert!(name.len() <= NAME_MAX && name.contains("p-c"), "{name}");
     }

@@ -69,7 +69,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         None => {}
     });
     enqueue_on_released_usage(context, &queue);
-    let (context, memory) = (Arc::clone(context), Cooldowns::default());
+    let context = Arc::clone(context);
+    let memory = Cooldowns::default();
     Box::pin(async move {
         run::run(queue, "resource_quota", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key)).await;
     })
@@ -77,7 +78,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 /// Enqueues the quotas that count a deleted or shrunk object, because admission never releases usage.
 fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
-    let (all, queue) = (Arc::downgrade(context), Arc::clone(queue));
+    let all = Arc::downgrade(context);
+    let queue = Arc::clone(queue);
     let give_back = Arc::new(move |kind: &ResourceKey, namespace: &str, after: Duration| {
         let Some(context) = all.upgrade() else { return };
         let name = (kind.group.to_owned(), kind.plural.to_owned());
@@ -264,7 +266,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn changing_service_type_releases_load_balancer_usage_immediately() {
-        let (began, mut quota, mut service) = (Instant::now(), quota(), object("Service"));
+        let began = Instant::now();
+        let mut quota = quota();
+        let mut service = object("Service");
         quota["spec"]["hard"] = json!({"services.loadbalancers": "1"});
         service["spec"] = json!({"type": "LoadBalancer"});
         let is_free = |quota: &Value| quota["status"]["used"]["services.loadbalancers"] == "0";

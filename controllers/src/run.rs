@@ -83,7 +83,8 @@ pub fn enqueue_owner<T: Object + DeserializeOwned>(
     kind: &'static str,
     candidates: impl Fn(&Meta) -> Vec<ObjectKey> + Send + Sync + 'static,
 ) {
-    let (queue, cache) = (Arc::clone(queue), Reflector::<T>::clone(informer));
+    let queue = Arc::clone(queue);
+    let cache = Reflector::<T>::clone(informer);
     informer.on_version(move |object| {
         let meta = object.metadata();
         match meta.controller() {
@@ -104,7 +105,8 @@ where
     Fut: Future<Output = Reconciled> + Send + 'static,
 {
     let worker = || {
-        let (queue, reconcile) = (Arc::clone(&queue), reconcile.clone());
+        let queue = Arc::clone(&queue);
+        let reconcile = reconcile.clone();
         async move {
             loop {
                 let key = queue.next().await;
@@ -158,7 +160,8 @@ pub fn controller<C: Send + Sync + 'static, Fut>(
 where
     Fut: Future<Output = Reconciled> + Send + 'static,
 {
-    let (context, queue) = (Arc::clone(context), Arc::clone(queue));
+    let context = Arc::clone(context);
+    let queue = Arc::clone(queue);
     Box::pin(async move { run(queue, name, cancel, move |key| reconcile(Arc::clone(&context), key)).await })
 }
 

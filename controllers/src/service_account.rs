@@ -47,7 +47,8 @@ objects!(ConfigMap);
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("serviceaccount");
     run::enqueue_changed(&context.namespaces, &queue);
-    let (accounts, maps) = (Arc::clone(&queue), Arc::clone(&queue));
+    let accounts = Arc::clone(&queue);
+    let maps = Arc::clone(&queue);
     context.service_accounts.on_version(move |account| accounts.add(ObjectKey::new("", account.metadata.namespace.clone())));
     let republish = enqueue_on_new_ca(Arc::clone(context), context.options.root_ca.now(), Arc::clone(&queue));
     tokio::spawn(cancel.clone().run_until_cancelled_owned(republish));

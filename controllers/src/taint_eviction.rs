@@ -55,7 +55,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             None => add.add(change.key.clone()),
         }
     });
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     context.nodes.on_change(move |change| {
         let taints = |node: Option<&Arc<crate::node_lifecycle::Node>>| {
             let taints = node.into_iter().flat_map(|node| &node.spec.taints);
@@ -65,7 +66,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             all.pods.on_node(&change.key.name).iter().for_each(|pod| add.add(pod.metadata.key()));
         }
     });
-    let (context, since) = (Arc::clone(context), Since::default());
+    let context = Arc::clone(context);
+    let since = Since::default();
     Box::pin(async move {
         run::run(queue, "taint_eviction", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&since), key)).await;
     })

@@ -94,7 +94,8 @@ pub async fn requests_by_path_within(
     time: Duration,
 ) -> BTreeMap<String, usize> {
     let _beside_others = METRICS.read().await;
-    let (api, began) = (Api::with(objects, documents), tokio::time::Instant::now());
+    let api = Api::with(objects, documents);
+    let began = tokio::time::Instant::now();
     lead(controllers, Arc::clone(&api), || began.elapsed() >= time).await;
     let mut known = api.0.lock();
     std::mem::take(&mut known.request_counts)
@@ -213,7 +214,9 @@ fn parse_path(path: &str) -> (String, String) {
     };
     let mut parts = rest.split('/');
     let mut part = || parts.next().unwrap_or_default();
-    let (namespace, plural, name) = (part(), part(), part());
+    let namespace = part();
+    let plural = part();
+    let name = part();
     (format!("{group}/{plural}"), if name.is_empty() { String::new() } else { format!("{namespace}/{name}") })
 }
 
@@ -300,7 +303,8 @@ impl Objects {
 #[async_trait]
 impl Transport for Api {
     async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Error> {
-        let (mut objects, query) = (self.0.lock(), request.uri().query().unwrap_or_default());
+        let mut objects = self.0.lock();
+        let query = request.uri().query().unwrap_or_default();
         let (code, body) = if query.contains("watch=true") {
             (StatusCode::OK, objects.events(&parse_path(request.uri().path()).0, query))
         } else {

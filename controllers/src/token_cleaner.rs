@@ -175,7 +175,8 @@ async fn clean(client: &Client, clock: Clock) -> Result<(), Error> {
 }
 
 async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Error> {
-    let (namespace, name) = (meta::namespace(secret), meta::name(secret));
+    let namespace = meta::namespace(secret);
+    let name = meta::name(secret);
     match action {
         Action::Mark(day) => {
             tracing::info!(namespace, name, "invalidating unused legacy ServiceAccount token");

@@ -292,7 +292,8 @@ pub fn pod_resources_request(call: &str, failed: bool) {
 pub fn mounted(volume_plugin: &str, failed: bool, took: Duration) {
     let labels = StorageError { operation_name: "volume_mount", volume_plugin: volume_plugin.to_owned() };
     STORAGE_ERRORS.get_or_create(&labels).inc_by(u64::from(failed));
-    let (status, volume_plugin) = (if failed { "fail-unknown" } else { "success" }, volume_plugin.to_owned());
+    let status = if failed { "fail-unknown" } else { "success" };
+    let volume_plugin = volume_plugin.to_owned();
     let labels = StorageOperation { migrated: false, operation_name: "volume_mount", status, volume_plugin };
     STORAGE_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
 }

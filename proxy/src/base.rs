@@ -89,7 +89,8 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
     // A pod that spoofs another pod's address would bypass NetworkPolicies. `rp_filter` does not cover IPv6.
     let true_source =
         if routes_pods { format!("iifname \"veth*\" {of_pod} fib saddr . iif oif missing drop;") } else { String::new() };
-    let (mut way_out, mut way_in) = (String::new(), String::new());
+    let mut way_out = String::new();
+    let mut way_in = String::new();
     if routes_pods && !pod_cidr.is_empty() {
         way_out = format!("{ip} saddr {pod_cidr} {ip} daddr != {pod_cidr} fib daddr type != local {MASQUERADE_STATEMENT}");
     }

@@ -46,7 +46,8 @@ impl ConnectionLimiter {
     /// Returns a permit for a new connection, or `None` if a limit is reached.
     pub fn acquire(self: &Arc<Self>, client: IpAddr) -> Option<Permit> {
         let mut counts = self.counts.lock();
-        let (all, own) = (counts.values().sum::<usize>(), counts.get(&client).copied().unwrap_or(0));
+        let all = counts.values().sum::<usize>();
+        let own = counts.get(&client).copied().unwrap_or(0);
         if all >= self.limits.all || own >= self.limits.each {
             return None;
         }
@@ -80,7 +81,8 @@ pub async fn serve<Conversation: Future<Output = ()> + Send + 'static>(
     drain: Duration,
     cancel: CancellationToken,
 ) {
-    let (open, close) = (TaskTracker::new(), CancellationToken::new());
+    let open = TaskTracker::new();
+    let close = CancellationToken::new();
     let _close = close.clone().drop_guard();
     let guests = ConnectionLimiter::new(limits);
     while let Some(accepted) = cancel.run_until_cancelled(listener.accept()).await {

@@ -77,6 +77,7 @@ fn attribute<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 fn is_flush(message: &[u8]) -> Option<bool> {
     let kind = i32::from(u16::from_ne_bytes(*message.get(4..)?.first_chunk()?)) & 0xff;
     let mut attributes = message.get(HEADERS..)?;
-    let (table, chain) = (attribute(&mut attributes)?, attribute(&mut attributes)?);
+    let table = attribute(&mut attributes)?;
+    let chain = attribute(&mut attributes)?;
     Some(kind == libc::NFT_MSG_DELRULE && table.starts_with(b"kontiki") && !chain.contains(&b'-'))
 }

@@ -75,8 +75,10 @@ impl Ports {
             }
             match TcpListener::bind(SocketAddr::from((self.address, *port))).await {
                 Ok(listener) => {
-                    let (check, cancel) = (Arc::new(RwLock::new(check.clone())), CancellationToken::new());
-                    let (shared, status) = (Arc::clone(&check), Arc::clone(&self.status));
+                    let check = Arc::new(RwLock::new(check.clone()));
+                    let cancel = CancellationToken::new();
+                    let shared = Arc::clone(&check);
+                    let status = Arc::clone(&self.status);
                     let on_health = move |_: &str| answer(&shared.read(), status.keeps_up(Timestamp::now()));
                     tokio::spawn(http::serve(listener, on_health, cancel.clone()));
                     self.open.insert(*port, (check, cancel));

@@ -87,10 +87,12 @@ impl Proxier {
     /// Starts the reflectors, which populate `index`.
     pub fn start(options: &Options, index: Arc<RwLock<Index>>, status: Arc<Status>, cancel: &CancellationToken) -> Self {
         let changes = Arc::new(PendingChanges { status, ports: Arc::clone(&options.ports), ..PendingChanges::default() });
-        let (all, file) = (ReflectorOptions::default(), |name| options.checkpoints.join(name));
+        let all = ReflectorOptions::default();
+        let file = |name| options.checkpoints.join(name);
         // The DNS server reads the index too.
         let watches = options.proxies_services || options.serves_dns;
-        let (known, shared_changes) = (Arc::clone(&index), Arc::clone(&changes));
+        let known = Arc::clone(&index);
+        let shared_changes = Arc::clone(&changes);
         let on_service = move |change: &Change<Service>| {
             let key = (change.key.namespace.clone(), change.key.name.clone());
             known.write().set_service(&key, change.new.clone());
@@ -108,7 +110,8 @@ impl Proxier {
         } else {
             Reflector::fixed([])
         };
-        let (known, shared_changes) = (Arc::clone(&index), Arc::clone(&changes));
+        let known = Arc::clone(&index);
+        let shared_changes = Arc::clone(&changes);
         let on_slice = move |change: &Change<Slice>| {
             let keys = known.write().set_slice(&change.key.name, change.old.as_deref(), change.new.clone());
             shared_changes.of(keys);
@@ -127,7 +130,8 @@ impl Proxier {
         };
         let own =
             ReflectorOptions { field_selector: format!("metadata.name={}", options.node_name), ..ReflectorOptions::default() };
-        let (known, shared_changes) = (Arc::clone(&index), Arc::clone(&changes));
+        let known = Arc::clone(&index);
+        let shared_changes = Arc::clone(&changes);
         let on_node = move |change: &Change<Node>| {
             shared_changes.status.set_eligible(change.new.as_ref().is_some_and(|node| node.is_eligible()));
             let inputs = |node: &Option<Arc<Node>>| {
@@ -161,7 +165,8 @@ impl Proxier {
     }
 
     pub(crate) fn caches(&self) -> ingress::Caches {
-        let (index, changes) = (Arc::clone(&self.index), Arc::clone(&self.pending.ingress));
+        let index = Arc::clone(&self.index);
+        let changes = Arc::clone(&self.pending.ingress);
         ingress::Caches { index, changes, slices: self.slices.clone(), node: self.node.clone() }
     }
 
@@ -182,7 +187,8 @@ impl Proxier {
     fn node_context(&self) -> NodeContext {
         let mut node = self.node.get("", &self.node_name).map(|node| (*node).clone()).unwrap_or_default();
         node.metadata.name.clone_from(&self.node_name);
-        let (node_addresses, pod_cidr) = (self.node_addresses.clone(), self.pod_cidr.clone());
+        let node_addresses = self.node_addresses.clone();
+        let pod_cidr = self.pod_cidr.clone();
         let mut reserved = Reserved { nodes: self.all_node_addresses.borrow().clone(), ..self.reserved.clone() };
         for slice in self.index.read().slices_of(&("default".to_owned(), "kubernetes".to_owned())) {
             reserved
@@ -233,7 +239,9 @@ impl Proxier {
             nft::delete_tables(base::table).await;
         }
         let mut ports = Ports::new(http::wildcard_address(&self.node_addresses), Arc::clone(&self.pending.status));
-        let (mut are_open, mut tried, mut again) = (true, Instant::now(), false);
+        let mut are_open = true;
+        let mut tried = Instant::now();
+        let mut again = false;
         let mut checks: BTreeMap<Key, (u16, usize)> = BTreeMap::new();
         let mut looks = nft::Checks::new(period);
         let mut reserved = Reserved::default();
@@ -247,7 +255,8 @@ impl Proxier {
             if !self.proxies_services {
                 keys.clear();
             }
-            let (mut failed, begun) = (false, Instant::now());
+            let mut failed = false;
+            let begun = Instant::now();
             for table in &mut tables {
                 failed |= !self.update(table, &keys, &around).await;
             }

@@ -280,10 +280,12 @@ impl Writer<'_> {
         let Meta { name, namespace, .. } = &self.service.metadata;
         let own = format!("{namespace}/{name}:{}/{}", self.port.name, self.port.protocol);
         let ip = family_keyword(self.family);
-        let (mut rules, mut choices) = (Vec::new(), Vec::new());
+        let mut rules = Vec::new();
+        let mut choices = Vec::new();
         for (index, (target, number)) in targets.iter().enumerate() {
             let id = digest(&format!("{own}>{target}:{number}"));
-            let (set, chain) = (format!("{}{id}", affinity::PREFIX), format!("endpoint-{id}"));
+            let set = format!("{}{id}", affinity::PREFIX);
+            let chain = format!("endpoint-{id}");
             let definition = format!("type {}; size 65535; flags dynamic,timeout;", address_type(self.family));
             self.fragment.sets.insert(set.clone(), definition);
             let to = if self.family == Family::V4 { format!("{target}:{number}") } else { format!("[{target}]:{number}") };

@@ -159,7 +159,8 @@ impl State {
     /// Applies changes and returns the nftables script for them, which may be empty. An empty fragment removes its key.
     pub fn change(&mut self, changes: Vec<(Key, Fragment)>) -> String {
         let mut script = Script::new(&self.table);
-        let (mut chains, mut sets) = (BTreeSet::new(), BTreeSet::new());
+        let mut chains = BTreeSet::new();
+        let mut sets = BTreeSet::new();
         let mut touched: BTreeMap<Element, Option<Option<String>>> = BTreeMap::new();
         for (key, fragment) in changes {
             let before = self.fragments.remove(&key).unwrap_or_default();

@@ -59,7 +59,8 @@ pub struct Status {
 
 impl Default for Status {
     fn default() -> Self {
-        let (last_queued, last_synced) = (Gauge::default(), Gauge::default());
+        let last_queued = Gauge::default();
+        let last_synced = Gauge::default();
         Self { state: Mutex::default(), seconds: doubling(0.001, 15), last_queued, last_synced, failures: Counter::default() }
     }
 }
@@ -132,7 +133,8 @@ fn response(code: StatusCode, media: &'static str, text: String) -> Answer {
 
 /// Serves health checks on `address` and metrics on localhost until `cancel` fires. If a port is in use, it only logs a warning.
 pub async fn serve(address: IpAddr, status: &Arc<Status>, cancel: &CancellationToken) {
-    let (shared, registry) = (Arc::clone(status), status.registry());
+    let shared = Arc::clone(status);
+    let registry = status.registry();
     let on_health = move |path: &str| match path {
         "/healthz" | "/livez" => health(*shared.state.lock(), path, Timestamp::now()),
         _ => response(StatusCode::NOT_FOUND, "text/plain", String::new()),
@@ -175,7 +177,8 @@ mod tests {
 
     #[test]
     fn healthz_requires_an_eligible_node_and_recently_synced_rules() {
-        let (status, begin) = (Status::default(), Timestamp::UNIX_EPOCH);
+        let status = Status::default();
+        let begin = Timestamp::UNIX_EPOCH;
         let after = |seconds| begin + Duration::from_secs(seconds);
         assert_eq!(codes(&status, begin), [503, 200], "the Node has not been observed yet");
         status.set_eligible(true);

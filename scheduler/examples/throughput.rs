@@ -45,7 +45,8 @@ fn pod(number: usize, shape: &str) -> Result<Pod, serde_json::Error> {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let numbers: Vec<usize> = std::env::args().skip(1).map(|text| text.parse()).collect::<Result<_, _>>()?;
-    let (nodes, pods) = (numbers.first().copied().unwrap_or(1000), numbers.get(1).copied().unwrap_or(10_000));
+    let nodes = numbers.first().copied().unwrap_or(1000);
+    let pods = numbers.get(1).copied().unwrap_or(10_000);
     for shape in ["plain", "spread", "affinity"] {
         let mut cluster = Cluster::default();
         for number in 0..nodes {
@@ -54,7 +55,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         cluster.reorder();
         let waiting = (0..pods).map(|number| pod(number, shape).map(Arc::new)).collect::<Result<Vec<_>, _>>()?;
         let mut scheduler = Scheduler::default();
-        let (began, mut placed) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut placed = 0;
         for pod in waiting {
             if let Decision::Node { name, .. } = scheduler.decide(&pod, &cluster, &mut |_, _| {}) {
                 cluster.place(pod, &name);

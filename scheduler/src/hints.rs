@@ -137,7 +137,8 @@ fn counts<'a>(pod: &'a Pod, other: &'a Pod) -> impl Iterator<Item = bool> + 'a {
 
 /// Whether the pod's requests would fit on the node if it were empty.
 fn has_enough(pod: &Pod, node: &Node) -> bool {
-    let (wanted, all) = (&pod.spec.requests, &node.status.allocatable.amounts);
+    let wanted = &pod.spec.requests;
+    let all = &node.status.allocatable.amounts;
     node.status.allocatable.pods > 0
         && wanted.milli_cpu <= all.milli_cpu
         && wanted.memory <= all.memory

@@ -322,7 +322,8 @@ mod tests {
 
     #[test]
     fn pods_are_ordered_by_priority_then_age() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         for (name, priority) in [("a", 0), ("b", 10), ("c", 0), ("d", 10)] {
             queue.set(&pod(name, json!({}), json!({"priority": priority})), now);
         }
@@ -331,7 +332,8 @@ mod tests {
 
     #[test]
     fn unschedulable_pod_waits_for_relevant_event_and_backs_off() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         let waiting = pod("a", json!({"cpu": "1"}), json!({}));
         queue.set(&waiting, now);
         assert!(queue.pop(now).is_some());
@@ -355,7 +357,8 @@ mod tests {
 
     #[test]
     fn shortened_backoff_applies_to_a_limited_number_of_pods() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         for number in 0..2_000 {
             let name = format!("p{number}");
             queue.set(&pod(&name, json!({}), json!({})), now);
@@ -369,7 +372,8 @@ mod tests {
 
     #[test]
     fn set_aside_pod_is_requeued_without_backoff() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.set(&pod("a", json!({}), json!({})), now);
         assert!(queue.pop(now).is_some());
         queue.set_aside("a", dynamic_resources::NAME, now);
@@ -381,7 +385,8 @@ mod tests {
 
     #[test]
     fn gated_pod_is_held_and_unschedulable_pod_is_retried_after_timeout() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.set(&pod("a", json!({}), json!({"schedulingGates": [{"name": "x/y"}]})), now);
         assert!(queue.pop(now).is_none());
         queue.set(&pod("a", json!({}), json!({})), now);

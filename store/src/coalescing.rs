@@ -221,7 +221,8 @@ mod tests {
 
     #[test]
     fn pending_data_is_flushed_once_socket_is_writable() {
-        let (has_room, arrived) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
+        let has_room = Arc::new(AtomicBool::new(false));
+        let arrived = Arc::new(Mutex::new(Vec::new()));
         let mut gathering = CoalescingIo::new(Narrow { taken: Vec::new(), has_room: has_room.clone(), arrived: arrived.clone() });
         let mut context = Context::from_waker(Waker::noop());
         gathering.begin_turn();
@@ -258,10 +259,12 @@ mod tests {
 
     #[test]
     fn long_write_is_chunked_and_buffer_stays_bounded() {
-        let (has_room, arrived) = (Arc::new(AtomicBool::new(true)), Arc::new(Mutex::new(Vec::new())));
+        let has_room = Arc::new(AtomicBool::new(true));
+        let arrived = Arc::new(Mutex::new(Vec::new()));
         let mut gathering = CoalescingIo::new(Narrow { taken: Vec::new(), has_room, arrived: arrived.clone() });
         let mut context = Context::from_waker(Waker::noop());
-        let (head, long) = (b"head ".as_slice(), vec![7; 1 << 20]);
+        let head = b"head ".as_slice();
+        let long = vec![7; 1 << 20];
         gathering.begin_turn();
         let mut sent = 0;
         while sent < head.len() + long.len() {

@@ -33,7 +33,8 @@ const THIS_THREAD: pid_t = 0;
 /// inherit the policy too.
 pub fn reconsider() {
     thread_local!(static LAST: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) });
-    let (now, last) = (Instant::now(), LAST.get());
+    let now = Instant::now();
+    let last = LAST.get();
     if last.is_some_and(|(then, _)| now - then < PERIOD) {
         return;
     }

@@ -132,7 +132,8 @@ async fn ten_thousand_leases_use_bounded_memory_and_only_short_ones_expire() {
     let before = heap::begin();
     // Every tenth lease has a short TTL.
     let grant = |id: i64| {
-        let (mut client, mut kv) = (client.clone(), KvClient::new(channel.clone()));
+        let mut client = client.clone();
+        let mut kv = KvClient::new(channel.clone());
         async move {
             let ttl = if id % 10 == 0 { 2 } else { 3600 };
             client.lease_grant(pb::LeaseGrantRequest { ttl, id }).await.unwrap();
@@ -203,7 +204,8 @@ async fn three(directory: &tempfile::TempDir) -> Vec<Running> {
     let ports: Vec<_> = ["a", "b", "c"].into_iter().map(|name| (name, own_address())).collect();
     let cluster: Vec<_> = ports.iter().map(|(name, ip)| ((*name).to_owned(), format!("http://{ip}:2380"))).collect();
     let start = |(name, ip): &(&str, std::net::IpAddr)| {
-        let (clients, peers) = (SocketAddr::new(*ip, 2379), SocketAddr::new(*ip, 2380));
+        let clients = SocketAddr::new(*ip, 2379);
+        let peers = SocketAddr::new(*ip, 2380);
         let mut options = Options::new(name, directory.path().join(name), clients, peers);
         options.initial_cluster = cluster.clone();
         async { Running(Service::start(options).await.unwrap()) }

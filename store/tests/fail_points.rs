@@ -27,7 +27,8 @@ fn get(serializable: bool) -> pb::RangeRequest {
 async fn fail_points_block_the_same_requests_as_in_etcd() {
     let directory = tempfile::tempdir().unwrap();
     let ip = own_address();
-    let (client, peer) = (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+    let client = SocketAddr::new(ip, 2379);
+    let peer = SocketAddr::new(ip, 2380);
     let mut options = Options::new("a", directory.path().join("a"), client, peer);
     options.initial_cluster = vec![("a".to_owned(), format!("http://{peer}"))];
     options.leaves_to_defragment = true;
@@ -49,11 +50,12 @@ async fn fail_points_block_the_same_requests_as_in_etcd() {
 
     fail_points::set("defragBeforeCopy", r#"sleep("100ms")"#).unwrap();
     let channel = Endpoint::from_shared(format!("http://{client}")).unwrap().connect().await.unwrap();
-    let (mut health, mut maintenance) =
-        (HealthClient::new(channel.clone()), pb::maintenance_client::MaintenanceClient::new(channel));
+    let mut health = HealthClient::new(channel.clone());
+    let mut maintenance = pb::maintenance_client::MaintenanceClient::new(channel);
     let defragmenting = async { while maintenance.defragment(pb::DefragmentRequest {}).await.is_ok() {} };
     let looking = async {
-        let (mut is_left, mut is_held_up) = (false, false);
+        let mut is_left = false;
+        let mut is_held_up = false;
         while !(is_left && is_held_up) {
             let response = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
             is_left |= response.status() == ServingStatus::NotServing;

@@ -26,7 +26,8 @@ pub use ports::{NodePorts, PREFIX as NODE_PORTS_PREFIX};
 const PREFIX: &str = "/registry/kontiki.io/allocations/";
 
 fn address_key(address: IpAddr) -> String {
-    let (resource, name) = (registry::of(&IP_ADDRESSES), address.to_string());
+    let resource = registry::of(&IP_ADDRESSES);
+    let name = address.to_string();
     resource.map_or_else(|| format!("{PREFIX}addresses/{name}"), |resource| keys::object(resource, "", &name))
 }
 
@@ -331,7 +332,8 @@ mod tests {
         let mut going = own("a");
         going["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
-        let (mut next, mut same) = (json!({"spec": {"cidrs": ["10.168.0.0/24"]}}), own("b"));
+        let mut next = json!({"spec": {"cidrs": ["10.168.0.0/24"]}});
+        let mut same = own("b");
         next["status"] = ready.clone();
         same["status"] = ready;
         for (cidrs, requested, expected) in [

@@ -35,7 +35,8 @@ pub struct ServiceNetwork {
 impl ServiceNetwork {
     fn parse(text: &str) -> Option<Self> {
         let (address, length) = text.split_once('/')?;
-        let (address, prefix_length): (IpAddr, u8) = (address.parse().ok()?, length.parse().ok()?);
+        let address: IpAddr = address.parse().ok()?;
+        let prefix_length: u8 = length.parse().ok()?;
         let width: u32 = if address.is_ipv4() { 32 } else { 128 };
         let host_bits = width.checked_sub(u32::from(prefix_length))?;
         let mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);
@@ -87,7 +88,8 @@ impl ServiceNetwork {
     /// Picks a free address, using the static band only when the rest of the range is full.
     #[must_use]
     pub fn choose(self, random: u64, is_taken: &dyn Fn(IpAddr) -> bool) -> Option<IpAddr> {
-        let (first, last) = (self.reserved() + 1, self.count());
+        let first = self.reserved() + 1;
+        let last = self.count();
         let start = first + random.checked_rem(last.saturating_sub(self.reserved())).unwrap_or(0);
         let mut all = (start..=last).chain(first..start).chain(1..first).map(|number| self.address(number));
         all.find(|address| !is_taken(*address))
@@ -168,7 +170,8 @@ impl ServiceNetworks {
 /// Returns the ranges of the ready ServiceCIDRs and the ranges of the terminating ones.
 #[must_use]
 pub fn declared(cidrs: impl Iterator<Item = Value>) -> (Vec<ServiceNetwork>, Vec<ServiceNetwork>) {
-    let (mut added, mut closed) = (Vec::new(), Vec::new());
+    let mut added = Vec::new();
+    let mut closed = Vec::new();
     for cidr in cidrs {
         let mut conditions = cidr["status"]["conditions"].as_array().into_iter().flatten();
         let texts = cidr["spec"]["cidrs"].as_array().into_iter().flatten().filter_map(Value::as_str);

@@ -37,7 +37,8 @@ impl NodePorts {
         let (first, other, is_count) =
             parts.or_else(|| text.split_once('+').map(|(first, more)| (first, more, true))).ok_or_else(wrong)?;
         let number = |text: &str| text.trim().parse::<u16>().map_err(|_| wrong());
-        let (first, other) = (number(first)?, number(other)?);
+        let first = number(first)?;
+        let other = number(other)?;
         let last = if is_count { first.saturating_add(other) } else { other };
         if first == 0 || last < first { Err(wrong()) } else { Ok(Self(first, last)) }
     }

@@ -159,7 +159,8 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
         let (label, reason, note) = problem.describe(port, range);
         metrics.ports.get_or_create(&Labels { r#type: label }).inc();
         let service = &services[index];
-        let (namespace, name) = (meta::namespace(service), meta::name(service));
+        let namespace = meta::namespace(service);
+        let name = meta::name(service);
         tracing::warn!(namespace, name, port, reason, "found an inconsistent node port allocation");
         if problem == Problem::NotAllocated {
             let version = meta::resource_version(service).parse().unwrap_or(0);
@@ -185,7 +186,8 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
 
 /// Records an Event for a Service. The name is deterministic, so a problem is reported only once until its Event expires.
 async fn record_event(handle: &Handle, service: &Value, (reason, note): (&str, &str), now: Timestamp) -> Result<(), String> {
-    let (namespace, name) = (meta::namespace(service), meta::name(service));
+    let namespace = meta::namespace(service);
+    let name = meta::name(service);
     let digest = hex::encode(Sha256::digest(format!("{} {reason} {note}", meta::uid(service))));
     let event = json!({
         "apiVersion": EVENTS_V1.api_version(),

@@ -211,7 +211,8 @@ mod tests {
 
     /// Creates a CSR for `signer` with `group` as the subject's organization.
     async fn create_csr(handle: &Handle, name: &str, signer: &str, group: &str) -> (http::StatusCode, Value) {
-        let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+        let key = rcgen::KeyPair::generate().unwrap();
+        let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::OrganizationName, group);
         let pem = params.serialize_request(&key).unwrap().pem().unwrap();
         let spec = json!({"request": BASE64_STANDARD.encode(pem), "signerName": signer, "usages": ["client auth"]});
@@ -237,14 +238,17 @@ mod tests {
 
     #[tokio::test]
     async fn approving_and_signing_each_need_a_permission_on_the_signer() {
-        let (handle, jane) = (testing::server().await, UserInfo::authenticated("jane", [""; 0]));
+        let handle = testing::server().await;
+        let jane = UserInfo::authenticated("jane", [""; 0]);
         assert_eq!(create_csr(&handle, "a", "example.com/a", "dev").await.0, 201);
         grant(&handle, "patch", &["certificatesigningrequests/approval", "certificatesigningrequests/status"], "a").await;
-        let (approved, failed) = (json!({"type": "Approved", "status": "True"}), json!({"type": "Failed", "status": "True"}));
+        let approved = json!({"type": "Approved", "status": "True"});
+        let failed = json!({"type": "Failed", "status": "True"});
         for (part, verb, conditions) in
             [("approval", "approve", json!([approved])), ("status", "sign", json!([approved, failed]))]
         {
-            let (path, patch) = (format!("{REQUESTS}/a/{part}"), json!({"status": {"conditions": conditions}}));
+            let path = format!("{REQUESTS}/a/{part}");
+            let patch = json!({"status": {"conditions": conditions}});
             let (code, body) = testing::call(&handle, &jane, Method::PATCH, &path, &patch).await;
             let why = format!("user not permitted to {verb} requests with signerName \"example.com/a\"");
             assert!(code == 403 && text(&body, "/message").ends_with(&why), "{body}");
@@ -306,7 +310,8 @@ mod tests {
 
     #[tokio::test]
     async fn approval_rejects_invalid_metadata() {
-        let (handle, user) = (testing::server().await, UserInfo::apiserver());
+        let handle = testing::server().await;
+        let user = UserInfo::apiserver();
         let (code, body) = create_csr(&handle, "a", "example.com/a", "dev").await;
         assert_eq!(code, 201, "{body}");
         let path = format!("{REQUESTS}/a/approval");

@@ -89,8 +89,14 @@ impl<'a> Request<'a> {
     /// Creates a request for the main resource, with dry run off.
     #[must_use]
     pub fn new(user: &'a UserInfo, resource: &'static Resource, operation: Operation, namespace: &'a str, name: &'a str) -> Self {
-        let (subresource, dry_run, is_patch, delete_options) = ("", false, false, Value::Null);
-        let (entry, warnings, conditions, rounds) = (None, None, Mutex::default(), Mutex::default());
+        let subresource = "";
+        let dry_run = false;
+        let is_patch = false;
+        let delete_options = Value::Null;
+        let entry = None;
+        let warnings = None;
+        let conditions = Mutex::default();
+        let rounds = Mutex::default();
         Self {
             user,
             resource,
@@ -353,7 +359,8 @@ impl Chain {
 
     /// Runs one phase and records its total latency.
     async fn run(&self, request: &Request<'_>, mut invocation: Invocation<'_>, old: &Value) -> Result<(), Status> {
-        let (begun, phase) = (Instant::now(), invocation.phase());
+        let begun = Instant::now();
+        let phase = invocation.phase();
         let mut answer = self.run_plugins(request, &mut invocation, old).await;
         if answer.is_ok() && matches!(invocation, Invocation::Mutate(_)) && request.rounds.lock().start_second_round() {
             answer = self.run_plugins(request, &mut invocation, old).await;

@@ -37,7 +37,8 @@ impl Plugin for ResourceClaimStatus {
 
     /// Mutates nothing. Runs in this phase so that authorization errors are reported before validation errors.
     async fn mutate(&self, context: &Context, request: &Request<'_>, new: &mut Value, old: &Value) -> Result<(), Status> {
-        let (new, old) = (&new["status"], &old["status"]);
+        let new = &new["status"];
+        let old = &old["status"];
         let verb = if request.is_patch { "patch" } else { "update" };
         let mut errors = Vec::new();
         let users = |status: &Value| status["reservedFor"].as_array().cloned().unwrap_or_default();
@@ -127,7 +128,8 @@ fn changed_drivers<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
         let devices = status["devices"].as_array().into_iter().flatten();
         devices.map(|device| (["driver", "pool", "device", "shareID"].map(|field| text(device, field)), device)).collect()
     };
-    let (new, old) = (reported(new), reported(old));
+    let new = reported(new);
+    let old = reported(old);
     let all = new.keys().chain(old.keys());
     all.filter(|key| new.get(*key) != old.get(*key)).map(|[driver, ..]| *driver).collect()
 }
@@ -144,7 +146,8 @@ mod tests {
 
     #[tokio::test]
     async fn driver_may_update_only_device_status_on_its_own_node() {
-        let (handle, admin) = (testing::server().await, UserInfo::apiserver());
+        let handle = testing::server().await;
+        let admin = UserInfo::apiserver();
         let rule =
             |resource: &str, verbs: &[&str]| json!({"apiGroups": ["resource.k8s.io"], "resources": [resource], "verbs": verbs});
         let mut own = rule("resourceclaims/driver", &["associated-node:update"]);

@@ -66,7 +66,8 @@ pub(crate) async fn may_write_records(access: &Access, user: &UserInfo) -> Resul
 
 /// Whether a write would issue the token of a ServiceAccount that may write records, or return it to a user who cannot read it.
 async fn exposes_writer_token(context: &Context, user: &UserInfo, object: &Value, old: &Value) -> Result<bool, Status> {
-    let (requested, stored) = (legacy::account_of(object), legacy::account_of(old));
+    let requested = legacy::account_of(object);
+    let stored = legacy::account_of(old);
     if requested != stored && is_writer(context, requested).await? {
         return Ok(true);
     }
@@ -105,7 +106,8 @@ mod tests {
 
     /// `writer` may only write Secrets, `controller` may do anything with resources, and [`ADMIN`] has `cluster-admin`'s rules.
     async fn server() -> Handle {
-        let (handle, rbac) = (testing::server().await, "rbac.authorization.k8s.io");
+        let handle = testing::server().await;
+        let rbac = "rbac.authorization.k8s.io";
         let post = async |path: &str, object: Value| {
             let (code, body) = testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &object).await;
             assert_eq!(code, 201, "{body}");
@@ -136,7 +138,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_cluster_administrators_write_records() {
-        let (handle, path) = (server().await, format!("{PATH}/kontiki-token-1"));
+        let handle = server().await;
+        let path = format!("{PATH}/kontiki-token-1");
         let record = records::encode("token", "1", &json!({})).unwrap();
         assert_eq!(code(&handle, ADMIN, Method::POST, PATH, &record).await, 201);
         let owner = json!({ "apiVersion": "v1", "kind": "Secret", "name": "gone", "uid": "1" });
@@ -161,7 +164,8 @@ mod tests {
 
     #[tokio::test]
     async fn ingress_controller_writes_only_the_routing_table() {
-        let (handle, ingress) = (server().await, "ingress");
+        let handle = server().await;
+        let ingress = "ingress";
         let shard = records::encode(kontiki_routes::RECORD_KIND, "1", &json!({})).unwrap();
         assert_eq!(code(&handle, "controller", Method::POST, PATH, &shard).await, 403);
         assert_eq!(code(&handle, ingress, Method::POST, PATH, &shard).await, 201);
@@ -184,7 +188,8 @@ mod tests {
         assert_eq!(code(&handle, "writer", Method::POST, PATH, &token("other")).await, 201);
         assert_eq!(code(&handle, "writer", Method::POST, PATH, &token("admin")).await, 403);
         assert_eq!(code(&handle, ADMIN, Method::POST, PATH, &token("admin")).await, 201);
-        let (path, label) = (format!("{PATH}/admin"), json!({ "metadata": { "labels": { "a": "b" } } }));
+        let path = format!("{PATH}/admin");
+        let label = json!({ "metadata": { "labels": { "a": "b" } } });
         assert_eq!(code(&handle, "writer", Method::PATCH, &path, &label).await, 403);
         assert_eq!(code(&handle, "controller", Method::PATCH, &path, &label).await, 200);
     }

@@ -85,7 +85,8 @@ mod tests {
 
     #[tokio::test]
     async fn admin_access_request_requires_namespace_label() {
-        let (handle, user) = (testing::server().await, UserInfo::apiserver());
+        let handle = testing::server().await;
+        let user = UserInfo::apiserver();
         let exactly = json!({"deviceClassName": "gpu.example.com", "adminAccess": true});
         let spec = json!({"devices": {"requests": [{"name": "gpu", "exactly": exactly}]}});
         let claim = json!({"metadata": {"name": "a"}, "spec": spec});
@@ -105,7 +106,8 @@ mod tests {
     async fn admin_access_allocation_requires_namespace_label() {
         const NAMESPACE: &str = "/api/v1/namespaces/default";
         const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
-        let (handle, user) = (testing::server().await, UserInfo::apiserver());
+        let handle = testing::server().await;
+        let user = UserInfo::apiserver();
         let request = json!({"name": "gpu", "exactly": {"deviceClassName": "gpu.example.com"}});
         let claim = json!({"metadata": {"name": "a"}, "spec": {"devices": {"requests": [request]}}});
         assert_eq!(testing::call(&handle, &user, Method::POST, CLAIMS, &claim).await.0, StatusCode::CREATED);

@@ -61,7 +61,8 @@ fn is_adjustable(kind: &str, name: &str) -> bool {
 }
 
 fn validation_error(kind: &str, object: &Value) -> Option<FieldError> {
-    let (name, spec) = (meta::name(object), &object["spec"]);
+    let name = meta::name(object);
+    let spec = &object["spec"];
     let wanted = fixed_spec(kind, object)?;
     let except = if is_adjustable(kind, name) { " except the 'spec.exempt' field" } else { "" };
     let detail = format!("spec of '{name}'{except} must equal the fixed value");

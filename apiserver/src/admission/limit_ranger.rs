@@ -75,7 +75,8 @@ fn entries<'a>(limit: &'a Value, field: &str) -> impl Iterator<Item = (&'a Strin
 
 /// Sets missing container requests and limits, and lists them in an annotation.
 fn set_defaults(pod: &mut Value, range: &Value) {
-    let (mut requests, mut limit_defaults) = (Map::new(), Map::new());
+    let mut requests = Map::new();
+    let mut limit_defaults = Map::new();
     for limit in limits(range).filter(|limit| limit["type"] == "Container") {
         requests.extend(entries(limit, "defaultRequest").map(|(name, value)| (name.clone(), value.clone())));
         limit_defaults.extend(entries(limit, "default").map(|(name, value)| (name.clone(), value.clone())));
@@ -122,7 +123,8 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
         match limit["type"].as_str() {
             Some("Container") => {
                 for container in &containers {
-                    let (requests, limits) = (amounts(container, "requests"), amounts(container, "limits"));
+                    let requests = amounts(container, "requests");
+                    let limits = amounts(container, "limits");
                     check(limit, "Container", container, &requests, &limits, &mut errors);
                 }
             }

@@ -145,7 +145,8 @@ mod tests {
         }
         // `meanwhile` changes the namespace through another server, between the object's admission and its write.
         let create = async |namespace: &str, name: &str, meanwhile: Vec<(Method, &'static str, Value)>| {
-            let (other, path) = (other.clone(), format!("/api/v1/namespaces/{namespace}"));
+            let other = other.clone();
+            let path = format!("/api/v1/namespaces/{namespace}");
             let maps = format!("{path}/configmaps");
             kv.before(&format!("/registry/configmaps/{namespace}/{name}"), async move {
                 for (method, part, body) in meanwhile {
@@ -175,7 +176,8 @@ mod tests {
 
     #[tokio::test]
     async fn custom_resource_named_like_access_review_requires_namespace() {
-        let (handle, user) = (testing::server().await, UserInfo::apiserver());
+        let handle = testing::server().await;
+        let user = UserInfo::apiserver();
         let definition = json!({
             "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
             "metadata": {"name": "localsubjectaccessreviews.example.com"},

@@ -92,7 +92,8 @@ async fn authorize_binding(
     spec: &Value,
     old: &Value,
 ) -> Result<Option<String>, Status> {
-    let (reference, name) = (&spec["paramRef"], text(spec, "/policyName"));
+    let reference = &spec["paramRef"];
+    let name = text(spec, "/policyName");
     if reference.is_null() || (reference == &old["paramRef"] && name == text(old, "/policyName")) {
         return Ok(None);
     }
@@ -102,7 +103,8 @@ async fn authorize_binding(
     let kind = policy.as_ref().map_or(&Value::Null, |policy| &policy["spec"]["paramKind"]);
     let (parameters, problem) = if kind.is_null() { (everything(), None) } else { parameters(context, kind) };
     let verb = if text(reference, "/name").is_empty() { "list" } else { "get" };
-    let (object, namespace) = (text(reference, "/name").to_owned(), text(reference, "/namespace").to_owned());
+    let object = text(reference, "/name").to_owned();
+    let namespace = text(reference, "/namespace").to_owned();
     let wanted = Attributes { verb: verb.into(), name: object, namespace, ..parameters };
     if context.access.decide(request.user, &wanted).await?.is_allowed() {
         return Ok(None);
@@ -129,7 +131,8 @@ fn everything() -> Attributes {
 
 /// Resolves a `paramKind` to a resource. On failure, returns wildcards and the step that failed: `parse` or `resolve`.
 fn parameters(context: &Context, kind: &Value) -> (Attributes, Option<&'static str>) {
-    let (api_version, kind) = (text(kind, "/apiVersion"), text(kind, "/kind"));
+    let api_version = text(kind, "/apiVersion");
+    let kind = text(kind, "/kind");
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     if version.contains('/') {
         return (everything(), Some("parse"));
@@ -157,7 +160,8 @@ mod tests {
 
     #[tokio::test]
     async fn policy_and_binding_authors_need_read_access_to_params() {
-        let (handle, policies) = (testing::server().await, "/apis/admissionregistration.k8s.io/v1");
+        let handle = testing::server().await;
+        let policies = "/apis/admissionregistration.k8s.io/v1";
         let post = async |user: &UserInfo, path: &str, object: Value| {
             let (code, body) = testing::call(&handle, user, Method::POST, path, &object).await;
             (code.as_u16(), body["message"].as_str().unwrap_or_default().to_owned())
@@ -178,7 +182,8 @@ mod tests {
                 "matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "true"}]}})
         };
         let bound = |policy: &str, reference: Value| json!({"metadata": {"generateName": "b-"}, "spec": {"policyName": policy, "validationActions": ["Deny"], "paramRef": reference}});
-        let (ann, made) = (UserInfo::authenticated("ann", [""; 0]), format!("{policies}/validatingadmissionpolicies"));
+        let ann = UserInfo::authenticated("ann", [""; 0]);
+        let made = format!("{policies}/validatingadmissionpolicies");
         assert_eq!(post(&ann, &made, policy("maps", "ConfigMap")).await.0, 201);
         let (code, message) = post(&ann, &made, policy("secrets", "Secret")).await;
         let why = "must have \"get\" permission on all objects of the referenced paramKind (kind=Secret, apiVersion=v1)";

@@ -134,7 +134,8 @@ mod tests {
 
     #[tokio::test]
     async fn system_priority_classes_cannot_be_deleted_individually() {
-        let (handle, user) = (crate::testing::server().await, crate::auth::UserInfo::apiserver());
+        let handle = crate::testing::server().await;
+        let user = crate::auth::UserInfo::apiserver();
         let classes = "/apis/scheduling.k8s.io/v1/priorityclasses";
         let class = json!({"metadata": {"name": "system-node-critical"}, "value": 2_000_001_000});
         crate::testing::call(&handle, &user, http::Method::POST, classes, &class).await;

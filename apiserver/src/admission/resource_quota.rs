@@ -65,7 +65,9 @@ impl Plugin for ResourceQuota {
         let evaluator = Evaluator::new(key.group, key.plural).with(&extended);
         self.check_covered(context, request, &Change { evaluator, object, old, is_status: false }).await?;
         let line = self.queue(request.namespace);
-        let (object, old, is_status) = (object.clone(), old.clone(), request.subresource == "status");
+        let object = object.clone();
+        let old = old.clone();
+        let is_status = request.subresource == "status";
         let charge = Charge { key, object, old, extended, is_status, dry_run: request.dry_run };
         let verdict = line.submit(&context.storage, request.namespace, charge).await;
         self.forget(request.namespace);
@@ -114,7 +116,8 @@ impl ResourceQuota {
 
 /// Collects the objects needed to detect ResourceClaim devices that are already charged as extended resources.
 async fn extended_resources(context: &Context, namespace: &str, claim: &Value) -> Result<ExtendedResources, Status> {
-    let (mut claims, mut pod) = (Vec::new(), None);
+    let mut claims = Vec::new();
+    let mut pod = None;
     if let Some((name, uid)) = quota::made_for(claim) {
         claims = lookup::list(&context.storage, &RESOURCE_CLAIMS, namespace);
         pod = lookup::find(&context.storage, &PODS, namespace, name).await?.filter(|pod| meta::text(pod, "uid") == uid);

@@ -70,7 +70,8 @@ mod tests {
         let grants =
             json!({ "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["roles", "rolebindings"], "verbs": ["create"] });
         let reads = json!({ "apiGroups": [""], "resources": ["pods"], "verbs": ["get"] });
-        let (admin, ann) = (UserInfo::apiserver(), UserInfo::authenticated("ann", [""; 0]));
+        let admin = UserInfo::apiserver();
+        let ann = UserInfo::authenticated("ann", [""; 0]);
         let deputy = json!({ "metadata": { "name": "deputy" }, "rules": [grants, reads] });
         post(&admin, format!("{group}/clusterroles"), deputy).await;
         post(&admin, format!("{group}/clusterrolebindings"), binding("ClusterRole", "deputy", "ann")).await;
@@ -100,7 +101,8 @@ mod tests {
                 "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": user}],
             })
         };
-        let (admin, ann) = (UserInfo::apiserver(), UserInfo::authenticated("ann", [""; 0]));
+        let admin = UserInfo::apiserver();
+        let ann = UserInfo::authenticated("ann", [""; 0]);
         for (user, path, object, expected) in [
             (&admin, "clusterroles", json!({"metadata": {"name": "all"}, "rules": all}), 201),
             (&admin, "clusterroles", json!({"metadata": {"name": "other"}, "rules": all}), 201),
@@ -145,7 +147,8 @@ mod tests {
     #[tokio::test]
     async fn escalate_with_resource_name_applies_to_update_but_not_create() {
         let handle = testing::server().await;
-        let (rbac, group) = ("rbac.authorization.k8s.io", "/apis/rbac.authorization.k8s.io/v1");
+        let rbac = "rbac.authorization.k8s.io";
+        let group = "/apis/rbac.authorization.k8s.io/v1";
         let rights = json!([
             {"verbs": ["create", "update"], "apiGroups": [rbac], "resources": ["clusterroles"]},
             {"verbs": ["escalate"], "apiGroups": [rbac], "resources": ["clusterroles"], "resourceNames": ["a"]},
@@ -156,7 +159,8 @@ mod tests {
             "subjects": [{"apiGroup": rbac, "kind": "User", "name": "ann"}],
         });
         let strong = json!({"metadata": {"name": "a"}, "rules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]});
-        let (admin, ann) = (UserInfo::apiserver(), UserInfo::authenticated("ann", [""; 0]));
+        let admin = UserInfo::apiserver();
+        let ann = UserInfo::authenticated("ann", [""; 0]);
         for (user, method, path, object, expected) in [
             (&admin, Method::POST, "clusterroles", json!({"metadata": {"name": "deputy"}, "rules": rights}), 201),
             (&admin, Method::POST, "clusterrolebindings", binding, 201),

@@ -67,7 +67,8 @@ fn apply(pod: &mut Value, class: &Value) -> Result<(), String> {
     for (key, wanted) in scheduling["nodeSelector"].as_object().into_iter().flatten() {
         if let Some(own) = selector.get(key).filter(|own| *own != wanted) {
             let word = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-            let (wanted, own) = (word(wanted), word(own));
+            let wanted = word(wanted);
+            let own = word(own);
             return Err(format!(
                 "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {wanted}; pod.spec.nodeSelector[{key}] = {own}"
             ));

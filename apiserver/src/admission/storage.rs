@@ -124,7 +124,8 @@ mod tests {
     #[test]
     fn pvc_expansion_requires_bound_claim_and_expandable_class() {
         let claim = |phase: &str, class: &str| json!({"spec": {"storageClassName": class}, "status": {"phase": phase}});
-        let (grows, stays) = (json!({"allowVolumeExpansion": true}), json!({}));
+        let grows = json!({"allowVolumeExpansion": true});
+        let stays = json!({});
         let bound = claim("Bound", "gold");
         assert_eq!(check_growth(&bound, &bound, Some(&grows)), Ok(()));
         assert!(check_growth(&bound, &bound, Some(&stays)).unwrap_err().starts_with("only dynamically provisioned"));

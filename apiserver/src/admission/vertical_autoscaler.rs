@@ -95,7 +95,8 @@ async fn controlling(storage: &Storage, namespace: &str, pod: &Value) -> Option<
 
 /// The pod's controller, that object's controller, and so on. An owner that cannot be read ends the chain.
 async fn owners(storage: &Storage, namespace: &str, pod: &Value) -> Vec<Reference> {
-    let (mut owners, mut next) = (Vec::new(), controller(pod));
+    let mut owners = Vec::new();
+    let mut next = controller(pod);
     while let Some(owner) = next.take().filter(|_| owners.len() < target::OWNERS_MAX) {
         if let Some(key) = owner.workload()
             && let Ok(Some(object)) = lookup::find_encoded(storage, &key, namespace, &owner.name).await
@@ -119,7 +120,8 @@ fn resize(storage: &Storage, namespace: &str, autoscaler: &Autoscaler, pod: &mut
     if sizes.is_empty() {
         return;
     }
-    let (mut resized, name) = (pod.clone(), &autoscaler.metadata.name);
+    let mut resized = pod.clone();
+    let name = &autoscaler.metadata.name;
     sizing::apply(&mut resized, &sizes);
     let note = match quota::charge(&mut lookup::list(storage, &RESOURCE_QUOTAS, namespace), &resized, Timestamp::now()) {
         Ok(()) => {

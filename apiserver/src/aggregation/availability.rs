@@ -125,7 +125,8 @@ async fn probe(
     before: Arc<Documents>,
 ) -> CheckResult {
     let text = |field: &str| spec[field].as_str().unwrap_or_default().to_owned();
-    let (group, version) = (text("group"), text("version"));
+    let group = text("group");
+    let version = text("version");
     let path = format!("apis/{group}/{version}");
     let reached = async {
         if let Some(obstacle) = obstacle(&storage, &target) {
@@ -164,10 +165,12 @@ fn table(services: &BTreeMap<String, Value>, watched: &HashMap<String, Watched>)
         };
         let priority: Priority = (number("groupPriorityMinimum"), number("versionPriority"));
         let text = |field: &str| spec[field].as_str().unwrap_or_default().to_owned();
-        let (group, version) = (text("group"), text("version"));
+        let group = text("group");
+        let version = text("version");
         // An APIService cannot take over the core group or `apiregistration.k8s.io`.
         let may_be = !group.is_empty() && group != API_SERVICES.group;
-        let (backend, documents) = (Backend::Remote(Arc::new(remote)), Arc::clone(&known.documents));
+        let backend = Backend::Remote(Arc::new(remote));
+        let documents = Arc::clone(&known.documents);
         may_be.then_some(Extension { group, version, priority, backend, documents })
     });
     let mut extensions: Vec<Extension> = remote.collect();
@@ -237,7 +240,8 @@ impl Backends {
         for (name, known) in self.watched.iter_mut().filter(|(_, known)| known.due <= now && !known.is_probing) {
             let Ok(target) = known.target.clone() else { continue };
             known.is_probing = true;
-            let (tls, before) = (known.tls.clone(), Arc::clone(&known.documents));
+            let tls = known.tls.clone();
+            let before = Arc::clone(&known.documents);
             looks.spawn(probe(storage.clone(), name.clone(), known.spec.clone(), target, tls, before));
         }
     }
@@ -264,8 +268,10 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
         return;
     };
     let mut updates = storage.caches.changes_of(&[API_SERVICES, SERVICES, ENDPOINT_SLICES]);
-    let (mut known, mut looks) = (Backends::default(), JoinSet::new());
-    let (mut seen, mut seen_targets) = (None, None);
+    let mut known = Backends::default();
+    let mut looks = JoinSet::new();
+    let mut seen = None;
+    let mut seen_targets = None;
     loop {
         let now = Instant::now();
         let changes = services.version();
@@ -304,14 +310,17 @@ mod tests {
 
     #[tokio::test]
     async fn probe_result_for_outdated_spec_is_not_written() {
-        let (handle, user, name) = (testing::server().await, UserInfo::apiserver(), "v1.example.com");
+        let handle = testing::server().await;
+        let user = UserInfo::apiserver();
+        let name = "v1.example.com";
         let behind = |service: &str| {
             json!({ "metadata": { "name": name }, "spec": {
                 "group": "example.com", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1,
                 "service": { "namespace": "default", "name": service, "port": 443 }, "insecureSkipTLSVerify": true,
             } })
         };
-        let (all, own) = (API_SERVICES.path("", ""), API_SERVICES.path("", name));
+        let all = API_SERVICES.path("", "");
+        let own = API_SERVICES.path("", name);
         let (code, body) = testing::call(&handle, &user, Method::POST, &all, &behind("new")).await;
         assert_eq!(code, 201, "{body}");
         let reported = async || {
@@ -321,7 +330,8 @@ mod tests {
         let before = testing::eventually(async || Some(reported().await).filter(Value::is_string)).await;
         let earlier = behind("old");
         let target = Target::of_api_service(&earlier).unwrap().unwrap();
-        let (storage, spec) = (handle.server().storage.clone(), earlier["spec"].clone());
+        let storage = handle.server().storage.clone();
+        let spec = earlier["spec"].clone();
         probe(storage, name.to_owned(), spec, target, Err(String::new()), Arc::default()).await;
         assert_eq!(reported().await, before);
     }

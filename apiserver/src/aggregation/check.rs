@@ -122,7 +122,8 @@ mod tests {
         let service = json!({ "spec": { "type": "ClusterIP", "ports": [{ "name": "https", "port": 7443 }] } });
         let other = json!({ "spec": { "type": "ClusterIP", "ports": [{ "port": 80 }] } });
         let slice = |ready: bool| json!({ "ports": [{ "name": "https", "port": 443 }], "endpoints": [{ "conditions": { "ready": ready } }] });
-        let (ready, unready) = ([slice(true)], [slice(false)]);
+        let ready = [slice(true)];
+        let unready = [slice(false)];
         let why = |service: Option<&Value>, slices: &[Value]| {
             obstacle(&target, service, slices).map(|found| (found.reason, found.message))
         };

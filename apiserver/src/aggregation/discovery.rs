@@ -122,7 +122,8 @@ mod tests {
 
     fn extension(group: &str, version: &str, priority: Priority, resources: Option<Value>) -> Extension {
         let documents = Documents { is_current: resources.is_some(), resources, ..Documents::default() };
-        let (group, version) = (group.to_owned(), version.to_owned());
+        let group = group.to_owned();
+        let version = version.to_owned();
         Extension { group, version, priority, backend: Backend::Metrics, documents: Arc::new(documents) }
     }
 
@@ -137,7 +138,8 @@ mod tests {
         let own = discovery::api_group_list(&served);
         let table = Table::new(vec![extension("wardle.example.com", "v1alpha1", (2000, 200), None)]);
         let all = group_list(own.clone(), &table);
-        let (own, mut all) = (names(&own, "groups", "/name"), names(&all, "groups", "/name"));
+        let own = names(&own, "groups", "/name");
+        let mut all = names(&all, "groups", "/name");
         assert_eq!(all.pop().unwrap(), "wardle.example.com");
         assert_eq!(all, own);
     }

@@ -40,7 +40,9 @@ pub async fn answer(server: &ApiServer, call: &Call, extension: &Extension) -> R
 impl ApiServer {
     /// Whether a request is for a known resource. Keeps arbitrary client-supplied names out of metric labels.
     pub(crate) fn serves(&self, info: &RequestInfo) -> bool {
-        let (group, version, plural) = (info.group.as_str(), info.version.as_str(), info.resource.as_str());
+        let group = info.group.as_str();
+        let version = info.version.as_str();
+        let plural = info.resource.as_str();
         let known = registry::find(group, version, plural).or_else(|| self.storage.caches.custom.find(group, version, plural));
         if let Some(resource) = known {
             let part = info.subresource.as_str();

@@ -117,7 +117,9 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     let storage = &handle.server().storage;
     let Some(cache) = registry::of(&API_SERVICES).and_then(|resource| storage.caches.of(resource)) else { return };
     let mut updates = storage.caches.changes_of(&[API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS]);
-    let (mut at_start, mut seen, mut unfinished) = (true, None, false);
+    let mut at_start = true;
+    let mut seen = None;
+    let mut unfinished = false;
     loop {
         // Wait for the initial list; until then, every object would appear missing.
         let is_filled = storage.caches.current_revision() > 0;

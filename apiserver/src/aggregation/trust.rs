@@ -92,7 +92,8 @@ pub fn reconciled(found: &Value, wanted: &Value) -> Option<Value> {
         object["metadata"]["annotations"][key] = value.clone();
     }
     for (key, value) in wanted["data"].as_object().into_iter().flatten() {
-        let (own, wanted) = (found["data"][key].as_str().unwrap_or_default(), value.as_str().unwrap_or_default());
+        let own = found["data"][key].as_str().unwrap_or_default();
+        let wanted = value.as_str().unwrap_or_default();
         let was_published = |certificate: &str| published.contains(&digest(&[key.as_str(), certificate]));
         let joined =
             if key.ends_with("-ca-file") { with_certificates(own, wanted, was_published) } else { with_names(own, wanted) };
@@ -135,7 +136,8 @@ mod tests {
 
     #[test]
     fn reconcile_adds_missing_entries_and_keeps_existing_ones() {
-        let (authority, allowed_names) = (certificate("front"), vec!["front-proxy-client".to_owned()]);
+        let authority = certificate("front");
+        let allowed_names = vec!["front-proxy-client".to_owned()];
         let front_proxy = Some(Arc::new(FrontProxy { authority, allowed_names, ..FrontProxy::default() }));
         let trust = Trust { client_authority: certificate("client"), identity: None, front_proxy };
         let (_, wanted) = trust.config_map("a");

@@ -68,7 +68,8 @@ impl Record {
         let id = sent.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
         // Keep the raw query: once decoded, a value could be mistaken for additional parameters.
         let uri = if info.raw_query.is_empty() { info.path.clone() } else { format!("{}?{}", info.path, info.raw_query) };
-        let (agent, sources) = (agent(headers), sources(headers, peer));
+        let agent = agent(headers);
+        let sources = sources(headers, peer);
         Self { decision, id, received, user: user.clone(), info: info.clone(), uri, agent, sources }
     }
 

@@ -129,7 +129,8 @@ impl Output {
 
     async fn remove_superseded(&self, now: Timestamp) -> Result<()> {
         let dir = self.settings.directory();
-        let (mut names, mut entries) = (Vec::new(), tokio::fs::read_dir(dir).await?);
+        let mut names = Vec::new();
+        let mut entries = tokio::fs::read_dir(dir).await?;
         while let Some(entry) = entries.next_entry().await? {
             names.push(entry.file_name().to_string_lossy().into_owned());
         }

@@ -263,7 +263,8 @@ rules:
 
     #[test]
     fn first_matching_rule_sets_the_level() {
-        let (proxy, admin) = (UserInfo::authenticated("system:kube-proxy", [""; 0]), UserInfo::apiserver());
+        let proxy = UserInfo::authenticated("system:kube-proxy", [""; 0]);
+        let admin = UserInfo::apiserver();
         for (user, method, path, expected) in [
             (&proxy, "GET", "/api/v1/services?watch=1", Level::None),
             (&proxy, "GET", "/api/v1/namespaces/a/secrets/b", Level::Metadata),

@@ -67,7 +67,8 @@ impl ApiServer {
         status: &Status,
     ) {
         let Some(log) = &self.options.audit else { return };
-        let (nobody, info) = (UserInfo::default(), named(info));
+        let nobody = UserInfo::default();
+        let info = named(info);
         let decision = log.policy().decide(&nobody, &info);
         if decision.level == Level::None {
             return;

@@ -137,12 +137,11 @@ async fn impersonated_user_and_constraint_are_logged() {
         {"apiGroups": ["authentication.k8s.io"], "resources": ["users"], "verbs": ["impersonate:user-info"]},
         {"nonResourceURLs": ["*"], "verbs": ["impersonate-on:user-info:get"]},
     ]);
-    let (group, name) = ("rbac.authorization.k8s.io", "speakers");
+    let group = "rbac.authorization.k8s.io";
+    let name = "speakers";
     post(&format!("/apis/{group}/v1/clusterroles"), json!({"metadata": {"name": name}, "rules": rules})).await;
-    let (subject, role) = (
-        json!({"kind": "User", "name": "joe", "apiGroup": group}),
-        json!({"kind": "ClusterRole", "name": name, "apiGroup": group}),
-    );
+    let subject = json!({"kind": "User", "name": "joe", "apiGroup": group});
+    let role = json!({"kind": "ClusterRole", "name": name, "apiGroup": group});
     let binding = json!({"metadata": {"name": name}, "subjects": [subject], "roleRef": role});
     post(&format!("/apis/{group}/v1/clusterrolebindings"), binding).await;
     let joe = UserInfo::authenticated("joe", [""; 0]);

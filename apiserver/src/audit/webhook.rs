@@ -98,7 +98,8 @@ mod tests {
             sender.send(json!(event)).await.unwrap();
         }
         drop(sender);
-        let (server, tick) = (webhook.in_kubeconfig("/"), Duration::from_millis(1));
+        let server = webhook.in_kubeconfig("/");
+        let tick = Duration::from_millis(1);
         let errors = Counter::default();
         send(Settings { server, batch_max: 2, wait_max: tick, pause: tick }, receiver, errors.clone()).await;
         let mut all = Vec::new();

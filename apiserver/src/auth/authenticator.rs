@@ -410,7 +410,8 @@ impl Authenticator {
             return Ok(found);
         }
         let fresh = async |key, name: &str| self.objects.fresh(key, namespace, name).await.map_err(TokenError::unknown);
-        let (secret, account) = (fresh(&SECRETS, &claims.secret).await?, fresh(&SERVICE_ACCOUNTS, &claims.account).await?);
+        let secret = fresh(&SECRETS, &claims.secret).await?;
+        let account = fresh(&SERVICE_ACCOUNTS, &claims.account).await?;
         both(secret, account).ok_or(TokenError::invalid(INVALIDATED))
     }
 }

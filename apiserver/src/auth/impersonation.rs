@@ -82,7 +82,8 @@ impl Impersonation {
         };
         let extra: Vec<String> = self.extra.iter().map(|(key, values)| format!("{key:?}:{}", list(values))).collect();
         let extra = if extra.is_empty() { "(nil)".to_owned() } else { format!("{{{}}}", extra.join(", ")) };
-        let (uid, groups) = (&self.uid, list(&self.groups));
+        let uid = &self.uid;
+        let groups = list(&self.groups);
         format!("&user.DefaultInfo{{Name:\"\", UID:{uid:?}, Groups:{groups}, Extra:map[string][]string{extra}}}")
     }
 
@@ -197,7 +198,11 @@ impl Impersonation {
 }
 
 fn need(verb: &str, group: &str, resource: &str, name: &str) -> Attributes {
-    let (verb, group, version, resource, name) = (verb.into(), group.into(), "v1".into(), resource.into(), name.into());
+    let verb = verb.into();
+    let group = group.into();
+    let version = "v1".into();
+    let resource = resource.into();
+    let name = name.into();
     Attributes { verb, group, version, resource, name, ..Attributes::default() }
 }
 
@@ -260,7 +265,8 @@ mod tests {
         let verbs = |user: &UserInfo| -> Vec<String> {
             node.candidate_modes(user, &request).iter().map(|way| way.needs[0].verb.clone()).collect()
         };
-        let (own, any) = ("impersonate-on:associated-node:get", "impersonate-on:arbitrary-node:get");
+        let own = "impersonate-on:associated-node:get";
+        let any = "impersonate-on:arbitrary-node:get";
         assert_eq!(
             (verbs(&agent("a")), verbs(&agent("b"))),
             (vec![own.into(), any.into(), "impersonate".into()], vec![any.into(), "impersonate".into()])
@@ -294,7 +300,8 @@ mod tests {
         assert_eq!((nameless.code, nameless.message), (400, message));
         let account = of(&[("Impersonate-User", "system:serviceaccount:a:b")]).unwrap().unwrap();
         let ways = account.candidate_modes(&UserInfo::default(), &Attributes::default());
-        let (need, user) = (&ways[1].needs[0], &ways[1].user);
+        let need = &ways[1].needs[0];
+        let user = &ways[1].user;
         assert_eq!((need.resource.as_str(), need.namespace.as_str(), need.name.as_str()), ("serviceaccounts", "a", "b"));
         assert_eq!(user.groups, ["system:serviceaccounts", "system:serviceaccounts:a", "system:authenticated"]);
         let anonymous = of(&[("Impersonate-User", "system:anonymous")]).unwrap().unwrap();

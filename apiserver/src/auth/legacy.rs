@@ -118,7 +118,8 @@ pub fn day(now: Timestamp) -> String {
 #[must_use]
 pub fn used(secret: &Value, account: &Value, now: Timestamp) -> Usage {
     let label = |name: &str| meta::label(secret, name).unwrap_or_default();
-    let (namespace, name) = (meta::namespace(secret), meta::name(secret));
+    let namespace = meta::namespace(secret);
+    let name = meta::name(secret);
     let invalid = (!label(INVALID_SINCE).is_empty()).then(|| {
         format!(
             "the token in secret {namespace}/{name} for service account {namespace}/{} has been marked invalid. Use tokens from the TokenRequest API or manually created secret-based tokens, or remove the '{INVALID_SINCE}' label from the secret to temporarily allow use of this token",
@@ -159,7 +160,8 @@ pub fn fill(
     sign: impl FnOnce(&LegacyClaims) -> Option<String>,
 ) -> SecretAction {
     let Some(account) = account.filter(|account| !meta::is_deleting(account)) else { return SecretAction::Remove };
-    let (namespace, uid) = (meta::namespace(secret), meta::uid(account));
+    let namespace = meta::namespace(secret);
+    let uid = meta::uid(account);
     match meta::annotation(secret, ACCOUNT_UID) {
         Some(own) if !own.is_empty() && own != uid => return SecretAction::Remove,
         _ => {}

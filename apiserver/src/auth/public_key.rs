@@ -77,7 +77,8 @@ impl PublicKey {
 
     /// The public half of a private key: ECDSA P-256 in PKCS #8, or RSA.
     pub(super) fn of_private(private: &PrivateKeyDer<'_>) -> Result<Self, KeyError> {
-        let (secret, random) = (private.secret_der(), ring::rand::SystemRandom::new());
+        let secret = private.secret_der();
+        let random = ring::rand::SystemRandom::new();
         if let Ok(pair) = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, secret, &random) {
             return Self::ec(pair.public_key().as_ref());
         }

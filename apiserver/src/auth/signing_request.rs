@@ -211,7 +211,8 @@ mod tests {
     #[test]
     fn corrupted_csrs_and_certificates_are_parsed_or_rejected() {
         const REQUEST: &str = "CERTIFICATE REQUEST";
-        let (parameters, key) = (CertificateParams::new(vec!["node.local".to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        let parameters = CertificateParams::new(vec!["node.local".to_owned()]).unwrap();
+        let key = KeyPair::generate().unwrap();
         let request = parameters.serialize_request(&key).unwrap().der().to_vec();
         for encoded in damaged_blocks(REQUEST, &request) {
             let verdict = verify(&encoded);

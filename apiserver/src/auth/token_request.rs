@@ -99,7 +99,8 @@ pub async fn answer(
         return Err(Status::invalid(GROUP, KIND, name, &[FieldError::invalid("metadata.name", &json!(named), detail)]));
     }
     let account = find(authenticator, &resources::SERVICE_ACCOUNTS, namespace, name).await?;
-    let (meant, found) = (meta::uid(&request), uid(&account));
+    let meant = meta::uid(&request);
+    let found = uid(&account);
     if !meant.is_empty() && meant != found {
         let why = format!("the UID in the token request ({meant}) does not match the UID of the service account ({found})");
         return Err(Status::conflict(GROUP, KIND, name, &why));

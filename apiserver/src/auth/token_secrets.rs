@@ -67,7 +67,8 @@ async fn run(storage: &Storage, keys: &Keys) {
         };
         for object in secrets.iter().filter(|object| is_for_token(object)) {
             let secret = object.encoded.value();
-            let (namespace, name) = (meta::namespace(&secret), meta::name(&secret));
+            let namespace = meta::namespace(&secret);
+            let name = meta::name(&secret);
             authorities.given.insert(key_of(resource, namespace, name), authorities.now_in(namespace));
             let filled = fill(storage, keys, resource, &secret).await;
             let filled =
@@ -178,7 +179,9 @@ async fn fill(storage: &Storage, keys: &Keys, resource: &'static Resource, secre
     if meta::is_deleting(secret) {
         return Ok(());
     }
-    let (namespace, name, uid) = (meta::namespace(secret), meta::name(secret), meta::uid(secret));
+    let namespace = meta::namespace(secret);
+    let name = meta::name(secret);
+    let uid = meta::uid(secret);
     let objects = StoredObjects { storage: storage.clone() };
     let account = objects.fresh(&SERVICE_ACCOUNTS, namespace, legacy::account_of(secret)).await?;
     let authority = objects.fresh(&CONFIG_MAPS, namespace, ROOT_CA).await?;

@@ -159,7 +159,8 @@ mod tests {
 
     /// Creates a token Secret and waits for its token.
     async fn token(handle: &Handle, secret: &str) -> String {
-        let (name, path) = (json!({"name": secret}), "/api/v1/namespaces/default/secrets");
+        let name = json!({"name": secret});
+        let path = "/api/v1/namespaces/default/secrets";
         let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "builder"}});
         testing::send(handle, Method::POST, "/api/v1/namespaces/default/serviceaccounts", &[], account.to_string()).await;
         let mut object = json!({"apiVersion": "v1", "kind": "Secret", "metadata": name, "type": legacy::SECRET_TYPE});

@@ -262,7 +262,8 @@ mod tests {
             let authorities = AuthorizationConfig { order: vec![warden, AuthorizerConfig::Roles], file: None };
             let settings = Settings { authorities, ..Settings::default() };
             let handle = testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
-            let (admin, ann) = (UserInfo::apiserver(), UserInfo::authenticated("ann", [""; 0]));
+            let admin = UserInfo::apiserver();
+            let ann = UserInfo::authenticated("ann", [""; 0]);
             let group = "/apis/rbac.authorization.k8s.io/v1";
             let rule = json!({ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] });
             let role = json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "all" });
@@ -309,7 +310,8 @@ mod tests {
     #[tokio::test]
     async fn changed_file_is_reloaded_and_invalid_file_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, kubeconfig) = (directory.path().join("authorization.yaml"), directory.path().join("webhook.yaml"));
+        let path = directory.path().join("authorization.yaml");
+        let kubeconfig = directory.path().join("webhook.yaml");
         std::fs::write(&kubeconfig, "clusters: [{cluster: {server: 'http://a.example/x'}}]").unwrap();
         let write = |entries: Value| {
             let kind = ("apiserver.config.k8s.io/v1", "AuthorizationConfiguration");
@@ -317,14 +319,16 @@ mod tests {
             std::fs::write(&path, &file).unwrap();
             file.into_bytes()
         };
-        let (nodes, roles) = (json!({ "type": "Node", "name": "node" }), json!({ "type": "RBAC", "name": "rbac" }));
+        let nodes = json!({ "type": "Node", "name": "node" });
+        let roles = json!({ "type": "RBAC", "name": "rbac" });
         let webhook = json!({ "type": "Webhook", "name": "a.example", "webhook": {
             "timeout": "1s", "failurePolicy": "Deny", "subjectAccessReviewVersion": "v1",
             "connectionInfo": { "type": "KubeConfigFile", "kubeConfigFile": kubeconfig },
         } });
         let text = write(json!([nodes, roles]));
         let authorities = AuthorizationConfig { order: configuration::parse(&text).unwrap(), file: None };
-        let (mut registry, ended) = (Registry::default(), CancellationToken::new());
+        let mut registry = Registry::default();
+        let ended = CancellationToken::new();
         let steps = AuthorizerChain::start(&authorities, "a", &mut registry, ended);
         let mut followed = WatchedFile { path: path.clone(), text, rules: authorities.rules() };
         write(json!([webhook, nodes, roles]));

@@ -219,9 +219,11 @@ impl Reader {
             self.errors.push(FieldError::forbidden(at, format!("must have at most {CONDITIONS_MAX} items")));
             return Vec::new();
         }
-        let (mut seen, mut compiled) = (BTreeSet::new(), Vec::new());
+        let mut seen = BTreeSet::new();
+        let mut compiled = Vec::new();
         for (index, condition) in conditions.iter().enumerate() {
-            let (field, expression) = (format!("{at}[{index}].expression"), condition.expression.as_str());
+            let field = format!("{at}[{index}].expression");
+            let expression = condition.expression.as_str();
             if expression.trim().is_empty() {
                 self.required(&field, "");
             } else if !seen.insert(expression) {
@@ -237,7 +239,8 @@ impl Reader {
     }
 
     fn server(&mut self, at: &str, connection: &Connection) -> Option<Server> {
-        let (type_field, field) = (format!("{at}.type"), format!("{at}.kubeConfigFile"));
+        let type_field = format!("{at}.type");
+        let field = format!("{at}.kubeConfigFile");
         let type_ = self.one_of(&type_field, &connection.r#type, &["InClusterConfig", "KubeConfigFile"])?;
         let path = Path::new(&connection.kube_config_file);
         if type_ == "InClusterConfig" {

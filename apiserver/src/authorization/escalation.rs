@@ -206,7 +206,8 @@ mod tests {
     #[test]
     fn update_is_checked_unless_it_changes_only_deletion_metadata() {
         let check = |old: &Value, change: &dyn Fn(&mut Value)| {
-            let (mut new, user) = (old.clone(), UserInfo::authenticated("reader", [""; 0]));
+            let mut new = old.clone();
+            let user = UserInfo::authenticated("reader", [""; 0]);
             change(&mut new);
             check(&index(), &user, &resources::CLUSTER_ROLES, &new, Some(old)).map_err(|status| status.message)
         };

@@ -162,7 +162,8 @@ pub fn parse_query(key: &ResourceKey, namespace: &str, user: &UserInfo, review: 
     let user = if about_self {
         user.clone()
     } else {
-        let (groups, extra) = (spec.groups.unwrap_or_default(), spec.extra.unwrap_or_default());
+        let groups = spec.groups.unwrap_or_default();
+        let extra = spec.extra.unwrap_or_default();
         UserInfo { name: spec.user, groups, uid: spec.uid, extra }
     };
     Ok(Query { user, wanted, ignored })
@@ -232,7 +233,8 @@ pub fn rules_status(authorizer: &Authorizer, has_webhook: bool, user: &UserInfo,
     let rules = authorizer.roles().rules_for(user, namespace);
     let (resource, path): (Vec<&PolicyRule>, Vec<&PolicyRule>) = rules.iter().partition(|rule| rule.non_resource_urls.is_empty());
     let silent = |name: &str, decides: bool| decides.then(|| format!("{name} authorizer does not support user rule resolution"));
-    let (node, webhook) = (silent("node", authorizer.node(user).is_some()), silent("webhook", has_webhook));
+    let node = silent("node", authorizer.node(user).is_some());
+    let webhook = silent("webhook", has_webhook);
     // A missing role does not make the list incomplete.
     let incomplete = node.is_some() || webhook.is_some();
     let missing = authorizer.roles().missing_roles(user, namespace);
@@ -267,7 +269,8 @@ mod tests {
     }
 
     fn ask(key: &ResourceKey, namespace: &str, spec: &Value) -> Result<Value, String> {
-        let (alice, authorizer) = (UserInfo::authenticated("alice", [""; 0]), authorizer());
+        let alice = UserInfo::authenticated("alice", [""; 0]);
+        let authorizer = authorizer();
         if *key == SELF_SUBJECT_RULES_REVIEWS {
             return rules_status(&authorizer, false, &alice, spec).map_err(|status| status.message);
         }
@@ -363,7 +366,8 @@ mod tests {
             let answer = ask(&SELF_SUBJECT_ACCESS_REVIEWS, "", &json!({"resourceAttributes": wanted})).unwrap();
             answer["evaluationError"].as_str().unwrap_or_default().to_owned()
         };
-        let (good, bad) = (json!({"key": "a", "operator": "In", "values": ["b"]}), json!({"key": "a", "operator": "Near"}));
+        let good = json!({"key": "a", "operator": "In", "values": ["b"]});
+        let bad = json!({"key": "a", "operator": "Near"});
         assert_eq!(list(json!({"fieldSelector": {"requirements": [good]}, "labelSelector": {"rawSelector": "a in (b)"}})), "");
         assert_eq!(
             list(json!({"fieldSelector": {"rawSelector": "a=b=c"}, "labelSelector": {"requirements": [good, bad]}})),

@@ -77,7 +77,8 @@ fn advance(followed: &[Arc<ResourceCache>], windows: &mut [Window], authorizer: 
 }
 
 fn rebuild(followed: &[Arc<ResourceCache>], authorizer: &Authorizer) -> Vec<Window> {
-    let (mut roles, mut graph) = (Index::default(), Graph::default());
+    let mut roles = Index::default();
+    let mut graph = Graph::default();
     let mut windows = Vec::new();
     for cache in followed {
         let (objects, window) = cache.snapshot_and_window();
@@ -97,7 +98,8 @@ enum Target<'a> {
 
 fn set(target: Target<'_>, cache: &ResourceCache, object: &CachedObject, there: bool) {
     let key = &cache.resource.key;
-    let (namespace, name) = (object.namespace(), object.name());
+    let namespace = object.namespace();
+    let name = object.name();
     if key.group != "rbac.authorization.k8s.io" {
         let has_no_node = object.field(cache.resource, "spec.nodeName") == Some("");
         let value = (there && !has_no_node).then(|| object.encoded.parts(Graph::PARTS));

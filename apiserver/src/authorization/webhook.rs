@@ -85,7 +85,8 @@ impl Webhook {
             "metadata": {},
             "spec": spec,
         });
-        let (name, begin) = (&self.settings.name, Instant::now());
+        let name = &self.settings.name;
+        let begin = Instant::now();
         let answer = self.settings.server.ask(&review, self.settings.timeout).await;
         let (answer, result) = match answer {
             Ok(answer) if answer.is_object() => (Ok(answer), "success"),
@@ -200,7 +201,8 @@ mod tests {
         })
         .await;
         let minute = Duration::from_secs(60);
-        let (server, version) = (webhook.in_kubeconfig("/"), "v1".to_owned());
+        let server = webhook.in_kubeconfig("/");
+        let version = "v1".to_owned();
         let webhook = Settings {
             name: "default".to_owned(),
             server,

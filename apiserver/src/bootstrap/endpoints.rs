@@ -150,7 +150,8 @@ mod tests {
 
     #[tokio::test]
     async fn server_key_is_removed_on_shutdown() {
-        let (handle, cancel) = (testing::server().await, CancellationToken::new());
+        let handle = testing::server().await;
+        let cancel = CancellationToken::new();
         let run = tokio::spawn(run(handle.clone(), cancel.clone()));
         testing::eventually(async || servers(&handle).await.ok().filter(|servers| !servers.is_empty())).await;
         cancel.cancel();
@@ -160,7 +161,8 @@ mod tests {
 
     #[tokio::test]
     async fn deleted_server_key_is_recreated() {
-        let (handle, mut lease) = (testing::server().await, 0);
+        let handle = testing::server().await;
+        let mut lease = 0;
         for _ in 0..2 {
             reconcile(&handle, &mut lease).await.unwrap();
             assert_eq!(servers(&handle).await.unwrap(), [handle.server().options.advertise.ip()]);
@@ -173,7 +175,8 @@ mod tests {
     #[test]
     fn endpoints_and_endpoint_slice_list_every_server() {
         let servers: Vec<IpAddr> = vec![[10, 0, 0, 1].into(), [10, 0, 0, 2].into()];
-        let (slice, endpoints) = (slice(&servers, 6443), endpoints(&servers, 6443));
+        let slice = slice(&servers, 6443);
+        let endpoints = endpoints(&servers, 6443);
         let addresses: Vec<&Value> =
             slice["endpoints"].as_array().into_iter().flatten().map(|one| &one["addresses"][0]).collect();
         assert_eq!((&slice["addressType"], addresses), (&json!("IPv4"), vec![&json!("10.0.0.1"), &json!("10.0.0.2")]));

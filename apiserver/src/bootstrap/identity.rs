@@ -27,7 +27,8 @@ const PERIOD: Duration = Duration::from_secs(300);
 /// Renews this server's Lease and deletes expired ones, until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let Ok(host) = std::fs::read_to_string("/proc/sys/kernel/hostname") else { return };
-    let (host, holder) = (host.trim(), uuid::Uuid::new_v4().to_string());
+    let host = host.trim();
+    let holder = uuid::Uuid::new_v4().to_string();
     loop {
         let tended = reconcile(&handle, host, &holder, Timestamp::now()).await;
         if let Err(message) = &tended {

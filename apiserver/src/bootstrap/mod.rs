@@ -131,7 +131,8 @@ fn is_made(key: &ResourceKey, answer: (u16, Value)) -> Result<(), String> {
 /// Creates an object if it is missing, or reconciles its required fields.
 async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<(), String> {
     let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default();
-    let (namespace, name) = (text("namespace"), text("name"));
+    let namespace = text("namespace");
+    let name = text("name");
     let path = key.path(namespace, name);
     let (status, found) = send(handle, Method::GET, &path, Bytes::new()).await?;
     if status != 200 {
@@ -220,7 +221,8 @@ fn service_cidr(networks: ServiceNetworks) -> (ResourceKey, Value) {
 
 /// Adds the secondary range when a cluster becomes dual-stack. Any other mismatch is left to the administrator.
 fn with_second_network(found: &Value, wanted: &Value) -> Option<Value> {
-    let (have, want) = (found["spec"]["cidrs"].as_array()?, wanted["spec"]["cidrs"].as_array()?);
+    let have = found["spec"]["cidrs"].as_array()?;
+    let want = wanted["spec"]["cidrs"].as_array()?;
     let mut repaired = found.clone();
     repaired["spec"]["cidrs"] = json!(want);
     (have.len() == 1 && want.len() == 2 && have[0] == want[0]).then_some(repaired)

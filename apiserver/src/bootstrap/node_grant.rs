@@ -44,7 +44,8 @@ fn plan(mut role: Value, is_needed: bool) -> Option<Value> {
     if roles::is_taken_over(&role) {
         return None;
     }
-    let (rules, legacy) = (role.get_mut("rules")?.as_array_mut()?, legacy_rule());
+    let rules = role.get_mut("rules")?.as_array_mut()?;
+    let legacy = legacy_rule();
     match (rules.contains(&legacy), is_needed) {
         (true, false) => rules.retain(|rule| *rule != legacy),
         (false, true) => rules.push(legacy),
@@ -74,10 +75,13 @@ pub(crate) mod tests {
     async fn nodes_list_all_pods_only_while_an_older_server_is_live() {
         let handle = testing::server().await;
         create_role(&handle).await;
-        let (storage, node) = (&handle.server().storage, UserInfo::authenticated("system:node:a", [GROUP_NODES]));
-        let (old, new) = (json!({"kind": "Endpoints", "metadata": {}}), endpoints::record([10, 0, 0, 2].into()));
+        let storage = &handle.server().storage;
+        let node = UserInfo::authenticated("system:node:a", [GROUP_NODES]);
+        let old = json!({"kind": "Endpoints", "metadata": {}});
+        let new = endpoints::record([10, 0, 0, 2].into());
         for (address, record, expected) in [("10.0.0.1", &new, 403), ("10.0.0.2", &old, 200), ("10.0.0.2", &new, 403)] {
-            let (key, value) = (format!("{PREFIX}{address}").into(), record.to_string().into());
+            let key = format!("{PREFIX}{address}").into();
+            let value = record.to_string().into();
             storage.kv.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
             storage.catch_up().await.unwrap();
             reconcile(&handle).await.unwrap();

@@ -11,13 +11,15 @@ use crate::{aggregation, auth::certificate::ReloadingTls, service::Handle};
 
 /// Compares the cached ConfigMap with the CA files, and reconciles it if they differ. Never returns.
 pub async fn publish(handle: &Handle, tls: &ReloadingTls) {
-    let (options, storage) = (&handle.server().options, &handle.server().storage);
+    let options = &handle.server().options;
+    let storage = &handle.server().storage;
     // Servers behind a load balancer may advertise the same address.
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let server = format!("{host}{}", options.advertise);
     loop {
         let (key, wanted) = options.trust.renewed(&tls.now()).config_map(&server);
-        let (namespace, name) = (meta::namespace(&wanted), meta::name(&wanted));
+        let namespace = meta::namespace(&wanted);
+        let name = meta::name(&wanted);
         let is_current = registry::of(&key)
             .and_then(|resource| storage.get_cached(resource, namespace, name).ok())
             .is_some_and(|found| aggregation::reconciled(&found.encoded.value(), &wanted).is_none());

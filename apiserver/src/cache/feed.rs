@@ -174,7 +174,8 @@ impl Caches {
             limit: PAGE_SIZE_MIN,
             ..pb::RangeRequest::default()
         };
-        let (mut objects, mut unreadable) = (Vec::new(), BTreeMap::new());
+        let mut objects = Vec::new();
+        let mut unreadable = BTreeMap::new();
         loop {
             // A serializable read is enough: this member has already applied the revision of the first response.
             request.serializable = request.revision != 0;
@@ -237,7 +238,8 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
     let by_prefix: BTreeMap<String, Arc<ResourceCache>> = stored.map(cache).collect();
     let definitions = registry::of(&CUSTOM_RESOURCE_DEFINITIONS).and_then(|key| by_prefix.get(&key.prefix)).cloned();
     let built_in = by_prefix.clone().into_iter().collect();
-    let (by_prefix, custom) = (RwLock::new(by_prefix), CustomResources::default());
+    let by_prefix = RwLock::new(by_prefix);
+    let custom = CustomResources::default();
     let caches = Arc::new(Caches {
         by_prefix,
         built_in,

@@ -206,7 +206,8 @@ impl Interests {
             let value = |state: Option<&Arc<CachedObject>>| {
                 state.and_then(|state| state.fields.get(*index)).map(|value| value.to_string())
             };
-            let (now, before) = (value(new), value(old));
+            let now = value(new);
+            let before = value(old);
             if before != now
                 && let Some(before) = before
             {

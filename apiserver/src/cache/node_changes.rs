@@ -112,7 +112,8 @@ mod tests {
     fn log_returns_none_outside_its_scope_or_retention() {
         let pods = registry::of(&PODS).unwrap();
         let field = node_field(pods).unwrap();
-        let (mut log, start) = (NodeChanges::new(field), Instant::now());
+        let mut log = NodeChanges::new(field);
+        let start = Instant::now();
         for (revision, recorded) in [(5, start), (6, start + RETENTION)] {
             let stored = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n"}}).to_string().into();
             let pod = decode_object(&Encryption::default(), pods, "/registry/pods/a/p", &stored, revision).unwrap();

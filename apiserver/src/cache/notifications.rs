@@ -79,7 +79,8 @@ mod tests {
         let storage = &handle.server().storage;
         let mut changes = storage.caches.changes_of(&[SECRETS]);
         for (plural, name, wakes) in [("configmaps", "a", true), ("configmaps", "b", false), ("secrets", "c", true)] {
-            let (path, object) = (format!("/api/v1/namespaces/default/{plural}"), json!({"metadata": {"name": name}}));
+            let path = format!("/api/v1/namespaces/default/{plural}");
+            let object = json!({"metadata": {"name": name}});
             assert_eq!(testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await.0, 201);
             storage.catch_up().await.unwrap();
             assert_eq!(changes.changed().now_or_never().is_some(), wakes, "{name}");

@@ -54,7 +54,8 @@ struct Forms {
 
 impl CachedObject {
     fn new(key: Arc<str>, is_namespaced: bool, encoded: Encoded, header: Header, fields: FieldValues) -> Self {
-        let (revision, served_as_stored) = (encoded.resource_version(), AtomicU32::new(0));
+        let revision = encoded.resource_version();
+        let served_as_stored = AtomicU32::new(0);
         Self { key, encoded, header, fields, revision, is_namespaced, served_as_stored, forms: OnceLock::new() }
     }
 
@@ -213,7 +214,8 @@ pub(super) fn decode_shared(
     let opened = encryption.open(resource, key, stored)?;
     let whole = Encoded::from_stored(&opened.value, revision).map_err(|error| error.to_string())?;
     let split = templates.and_then(|templates| whole.split(&mut templates.lock(), previous.map(|previous| &previous.encoded)));
-    let (encoded, strategy) = (split.unwrap_or(whole), resource.strategy);
+    let encoded = split.unwrap_or(whole);
+    let strategy = resource.strategy;
     let same_spec = previous.filter(|previous| encoded.shares(&previous.encoded, SectionName::Spec));
     let json = match same_spec {
         Some(_) => encoded.json_of(&[SectionName::Metadata, SectionName::Status]),

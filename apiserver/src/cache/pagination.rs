@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn snapshots_expire_and_are_bounded_in_number() {
-        let (begin, mut pages) = (Instant::now(), Pages::default());
+        let begin = Instant::now();
+        let mut pages = Pages::default();
         pages.keep(7, &Snapshot::default(), None, begin);
         pages.keep(7, &Snapshot::default(), None, begin + SNAPSHOT_TTL / 2);
         assert!(pages.of(7, begin + SNAPSHOT_TTL / 2).is_some() && pages.of(8, begin).is_none());
@@ -94,7 +95,8 @@ mod tests {
 
     #[test]
     fn remaining_counts_are_keyed_by_revision_prefix_and_start() {
-        let (now, mut pages) = (Instant::now(), Pages::default());
+        let now = Instant::now();
+        let mut pages = Pages::default();
         let rest = |prefix: &str, start: usize| Remainder { prefix: prefix.into(), start: format!("a/b/{start}") };
         (0..100).for_each(|start| pages.keep(7, &Snapshot::default(), Some((rest("a/", start), 100 - start)), now));
         assert_eq!([99, 98, 0].map(|start| pages.counted(7, &rest("a/", start))), [Some(1), Some(2), None]);

@@ -36,7 +36,8 @@ impl PolicyPod {
             .collect();
         let addresses: Vec<&Value> = items(&pod, "/status/podIPs").collect();
         let is_host_network = pod["spec"]["hostNetwork"].as_bool().unwrap_or_default();
-        let (node, phase) = (text(&pod, "/spec/nodeName"), text(&pod, "/status/phase"));
+        let node = text(&pod, "/spec/nodeName");
+        let phase = text(&pod, "/status/phase");
         let is_terminated = matches!(phase, "Succeeded" | "Failed");
         // All labels are kept. Without one, a new policy's `NotIn` or `DoesNotExist` would match a pod that it must not match.
         let labels: BTreeMap<&str, &str> = object.header.labels.iter().collect();

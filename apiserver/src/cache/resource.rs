@@ -183,7 +183,9 @@ impl Drop for Subscription {
 impl ResourceCache {
     #[must_use]
     pub fn new(resource: &'static Resource, prefix: String) -> Self {
-        let (interests, pages, closed) = (Interests::default(), Mutex::default(), Mutex::default());
+        let interests = Interests::default();
+        let pages = Mutex::default();
+        let closed = Mutex::default();
         let node_changes = node_field(resource).map(NodeChanges::new);
         let state = RwLock::new(State { objects: Snapshot::of(resource), node_changes, ..State::default() });
         Self { resource, prefix, closed, state, interests, pages, decoded: Decoded::default() }

@@ -135,7 +135,8 @@ impl Snapshot {
         start: &str,
         end: String,
     ) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
-        let (mut objects, mut misses) = (self.between(start, &end), 0);
+        let mut objects = self.between(start, &end);
+        let mut misses = 0;
         std::iter::from_fn(move || {
             let object = objects.next()?;
             misses = if labels::has_named(object, selector) { 0 } else { misses + 1 };
@@ -201,7 +202,8 @@ mod tests {
         }
         snapshot.insert(&labelled_pod("/registry/pods/b/beyond", "", &json!({"app": "700"})));
         for (selector, found) in [("app=700", 2), ("all=yes,app=700", 2), ("app in (700,90),all", 4), ("app=none", 0)] {
-            let (selector, prefix) = (LabelSelector::parse(selector).unwrap(), "/registry/pods/a/");
+            let selector = LabelSelector::parse(selector).unwrap();
+            let prefix = "/registry/pods/a/";
             assert_eq!(snapshot.labelled(prefix, &selector).count(), found, "{selector}");
             let looked_at = snapshot.candidates(&Interest::Everything, &selector, prefix, prefix).count();
             assert!(looked_at <= (found + 1) * (MISSES_MAX + 2), "{selector}: {looked_at}");
@@ -240,14 +242,16 @@ mod tests {
             changes in prop::collection::vec((key(), prop::option::weighted(0.7, 0..NODES.len())), 0..300),
             (one, start) in (key(), key()),
         ) {
-            let (mut snapshot, mut model) = (Snapshot::of(registry::of(&PODS).unwrap()), BTreeMap::new());
+            let mut snapshot = Snapshot::of(registry::of(&PODS).unwrap());
+            let mut model = BTreeMap::new();
             for (key, node) in changes {
                 match node {
                     Some(node) => drop((snapshot.insert(&pod(&key, NODES[node])), model.insert(key, NODES[node]))),
                     None => drop((snapshot.remove(&key), model.remove(&key))),
                 }
             }
-            let (field, any) = (snapshot.by_node.as_ref().unwrap().field, LabelSelector::default());
+            let field = snapshot.by_node.as_ref().unwrap().field;
+            let any = LabelSelector::default();
             let interests = NODES.map(|node| Interest::Field(field, node.into())).into_iter();
             for interest in interests.chain([Interest::Object(one), Interest::Everything]) {
                 let namespace = &start[..=start.rfind('/').unwrap()];

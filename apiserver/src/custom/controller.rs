@@ -40,7 +40,9 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     let Some(resource) = registry::of(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
     let Some(cache) = handle.server().storage.caches.of(resource) else { return };
     let mut updates = handle.server().storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
-    let (mut overview, mut seen, mut unfinished) = (Overview::default(), None, false);
+    let mut overview = Overview::default();
+    let mut seen = None;
+    let mut unfinished = false;
     loop {
         let changes = cache.version();
         if unfinished || seen != Some(changes) {

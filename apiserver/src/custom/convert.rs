@@ -55,7 +55,8 @@ impl Storage {
     /// Converts a stored object to the served version. Built-in kinds are returned unchanged.
     pub async fn to_served(&self, resource: &Resource, object: Value) -> Result<Value, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(object) };
-        let (wanted, object) = (served.api_version(), defaulted(&served, object)?);
+        let wanted = served.api_version();
+        let object = defaulted(&served, object)?;
         if version_of(&object) == wanted {
             return Ok(object);
         }
@@ -94,7 +95,9 @@ impl Storage {
             return self.serve_uncached(resource, object).await;
         }
         let ask = || {
-            let (storage, served, object) = (self.clone(), served.clone(), Arc::clone(&object));
+            let storage = self.clone();
+            let served = served.clone();
+            let object = Arc::clone(&object);
             async move { only(storage.serve_cached(&served, vec![object]).await?) }.boxed()
         };
         object.versions().get_or_convert(&served, ask).await
@@ -125,7 +128,8 @@ impl Storage {
 
     /// Converts cached objects and caches the results.
     async fn serve_cached(&self, served: &Served, objects: Vec<Arc<CachedObject>>) -> Result<Vec<Arc<CachedObject>>, Status> {
-        let (wanted, mut shown) = (served.api_version(), Vec::with_capacity(objects.len()));
+        let wanted = served.api_version();
+        let mut shown = Vec::with_capacity(objects.len());
         // Webhook calls are batched. Without a webhook, decode one object at a time to save memory.
         let at_once = if served.definition.webhook.is_some() { objects.len().max(1) } else { 1 };
         for objects in objects.chunks(at_once) {

@@ -48,7 +48,8 @@ pub fn build_request(webhook: &Value, uid: &str, wanted: &str, objects: &[&Value
 /// The response is invalid. The message continues the sentence "conversion webhook for ...".
 pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>, String> {
     let request = &review["request"];
-    let (uid, wanted) = (request["uid"].as_str().unwrap_or_default(), request["desiredAPIVersion"].as_str().unwrap_or_default());
+    let uid = request["uid"].as_str().unwrap_or_default();
+    let wanted = request["desiredAPIVersion"].as_str().unwrap_or_default();
     let requested = request["objects"].as_array().map(Vec::as_slice).unwrap_or_default();
     check_response(review, answer, uid).map_err(|why| format!("failed: {why}"))?;
     let objects = answer["response"]["convertedObjects"].as_array().cloned().unwrap_or_default();
@@ -75,7 +76,8 @@ fn check_response(review: &Value, answer: &Value, uid: &str) -> Result<(), Strin
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     if review["apiVersion"] == "apiextensions.k8s.io/v1" {
         if answer["apiVersion"] != review["apiVersion"] || answer["kind"] != review["kind"] {
-            let (version, kind) = (text(&answer["apiVersion"]), text(&answer["kind"]));
+            let version = text(&answer["apiVersion"]);
+            let kind = text(&answer["kind"]);
             let version = if version.is_empty() { "/" } else { &version };
             let wanted = "apiextensions.k8s.io/v1, Kind=ConversionReview";
             return Err(format!("expected webhook response of {wanted}, got {version}, Kind={kind}"));
@@ -109,7 +111,8 @@ fn check_kind(wanted: &str, object: &Value, original: &Value) -> Result<(), Stri
 
 fn check_identity(object: &Value, original: &Value) -> Result<(), String> {
     for (what, field) in [("name", "name"), ("namespace", "namespace"), ("UID", "uid")] {
-        let (was, is) = (meta::text(original, field), meta::text(object, field));
+        let was = meta::text(original, field);
+        let is = meta::text(object, field);
         if was != is {
             return Err(format!("must have the same {what}: {was} != {is}"));
         }

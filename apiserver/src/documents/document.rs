@@ -20,7 +20,8 @@ pub struct Document {
 
 impl Document {
     pub(super) fn new(bytes: Vec<u8>, is_kept_plain: bool) -> Self {
-        let (hash, packed) = (discovery::hash(&bytes), Precompressed::new(&bytes));
+        let hash = discovery::hash(&bytes);
+        let packed = Precompressed::new(&bytes);
         Self { hash, packed, plain: is_kept_plain.then(|| bytes.into_boxed_slice().into()) }
     }
 

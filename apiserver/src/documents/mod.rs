@@ -124,7 +124,8 @@ impl Documents {
             return Ok(Arc::clone(document));
         }
         let turn = if matches!(name, Name::OpenApiV2 | Name::OpenApiV2Protobuf) { &self.v2_build_lock } else { &self.build_lock };
-        let (turn, served) = (Arc::clone(turn).lock_owned().await, served.clone());
+        let turn = Arc::clone(turn).lock_owned().await;
+        let served = served.clone();
         let (made, document) = oneshot::channel();
         let work = move || {
             let _turn = turn;

@@ -63,7 +63,8 @@ async fn new_crd_invalidates_only_affected_documents() {
 #[tokio::test]
 async fn documents_reflect_crd_creation_update_and_deletion() {
     let handle = server().await;
-    let (own, definition) = ("/openapi/v3/apis/one.example/v1", format!("{DEFINITIONS}/foos.one.example"));
+    let own = "/openapi/v3/apis/one.example/v1";
+    let definition = format!("{DEFINITIONS}/foos.one.example");
     let documents = [
         (own, &[][..]),
         ("/openapi/v2", &[]),
@@ -104,14 +105,16 @@ async fn documents_reflect_crd_creation_update_and_deletion() {
 #[tokio::test]
 async fn document_supports_gzip_and_if_none_match() {
     let handle = server().await;
-    let (path, gzip) = ("/openapi/v3/api/v1", ("accept-encoding", "gzip"));
+    let path = "/openapi/v3/api/v1";
+    let gzip = ("accept-encoding", "gzip");
     let unpacked = |answer: &Answer| {
         let mut text = String::new();
         assert_eq!(answer.headers[header::CONTENT_ENCODING], "gzip");
         flate2::read::GzDecoder::new(&*answer.body).read_to_string(&mut text).unwrap();
         text
     };
-    let (plain, packed) = (get(&handle, path, &[]).await, get(&handle, path, &[gzip]).await);
+    let plain = get(&handle, path, &[]).await;
+    let packed = get(&handle, path, &[gzip]).await;
     assert_eq!(plain.json(), kontiki_api::openapi::document(&[], "", "v1").unwrap());
     assert!(unpacked(&packed) == plain.body && packed.headers[header::ETAG] == plain.headers[header::ETAG]);
     assert!(unpacked(&get(&handle, &format!("{path}?pretty=true"), &[gzip]).await).starts_with("{\n  \""));
@@ -143,8 +146,10 @@ async fn discovery_returns_304_until_it_changes() {
 #[tokio::test]
 async fn abandoned_build_completes_without_blocking_other_documents() {
     let handle = server().await;
-    let (documents, served) = (&handle.server().documents, Served::by(handle.server()));
-    let ((began, beginning), (go_on, waiting)) = (tokio::sync::oneshot::channel(), std::sync::mpsc::channel::<()>());
+    let documents = &handle.server().documents;
+    let served = Served::by(handle.server());
+    let (began, beginning) = tokio::sync::oneshot::channel();
+    let (go_on, waiting) = std::sync::mpsc::channel::<()>();
     let slowly = move |_: &Served| {
         began.send(()).unwrap();
         let _ = waiting.recv();
@@ -172,7 +177,8 @@ async fn stale_hash_redirects_to_current_document() {
 
 #[tokio::test]
 async fn unacceptable_media_type_returns_406() {
-    let (handle, part) = (server().await, "/openapi/v3/apis/policy/v1");
+    let handle = server().await;
+    let part = "/openapi/v3/apis/policy/v1";
     for (path, media, code) in [("/openapi/v2", "text/html", 406), (part, "text/html", 406), (part, "a/b, */*;q=0.8", 200)] {
         assert_eq!(get(&handle, path, &[("accept", media)]).await.code, code, "{path} {media}");
     }

@@ -219,7 +219,8 @@ mod tests {
     fn encryption_round_trips_with_unique_ciphertexts() {
         for (algorithm, length, kubernetes) in FROM_KUBERNETES {
             let cipher = cipher(algorithm, length);
-            let (once, again) = (cipher.encrypt(PLAIN, PLACE).unwrap(), cipher.encrypt(PLAIN, PLACE).unwrap());
+            let once = cipher.encrypt(PLAIN, PLACE).unwrap();
+            let again = cipher.encrypt(PLAIN, PLACE).unwrap();
             assert_ne!(once, again);
             assert_eq!(once.len(), BASE64_STANDARD.decode(kubernetes).unwrap().len());
             assert_eq!(cipher.decrypt(&once, PLACE).unwrap(), PLAIN);

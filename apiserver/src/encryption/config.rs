@@ -190,9 +190,11 @@ fn check(file: &File) -> Vec<FieldError> {
     if file.resources.is_empty() {
         return vec![FieldError::required("resources", "at least one resources is required")];
     }
-    let (mut errors, mut services) = (Vec::new(), Vec::new());
+    let mut errors = Vec::new();
+    let mut services = Vec::new();
     for (index, rule) in file.resources.iter().enumerate() {
-        let (resources, providers) = (format!("resources[{index}].resources"), format!("resources[{index}].providers"));
+        let resources = format!("resources[{index}].resources");
+        let providers = format!("resources[{index}].providers");
         for (path, empty) in [(&resources, rule.resources.is_empty()), (&providers, rule.providers.is_empty())] {
             if empty {
                 errors.push(FieldError::required(path, format!("at least one {path} is required")));

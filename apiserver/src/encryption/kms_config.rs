@@ -24,7 +24,8 @@ pub struct Kms {
 
 impl Default for Kms {
     fn default() -> Self {
-        let (api_version, timeout) = ("v1".to_owned(), "3s".to_owned());
+        let api_version = "v1".to_owned();
+        let timeout = "3s".to_owned();
         Self { api_version, name: String::new(), cachesize: None, endpoint: String::new(), timeout }
     }
 }

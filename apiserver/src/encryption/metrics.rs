@@ -58,7 +58,8 @@ impl Metrics {
     /// Counts an encryption or decryption, and records its latency if it succeeded.
     pub fn transformed(&self, resource: &str, direction: &'static str, prefix: &str, took: Duration, succeeded: bool) {
         let status = if succeeded { "OK" } else { "unknown-non-grpc" };
-        let (resource, transformer_prefix) = (resource.to_owned(), prefix.to_owned());
+        let resource = resource.to_owned();
+        let transformer_prefix = prefix.to_owned();
         let labels =
             Operation { resource, transformation_type: direction, transformer_prefix: transformer_prefix.clone(), status };
         self.operations.get_or_create(&labels).inc();

@@ -45,7 +45,8 @@ impl fmt::Display for GroupResource {
 /// Rejects duplicates within a list, and entries that a wildcard in the same list covers.
 pub fn check_overlaps(path: &str, names: &[String]) -> Vec<FieldError> {
     let resources: Vec<GroupResource> = names.iter().map(|name| GroupResource::parse(name)).collect();
-    let (mut twice, mut covered) = (false, false);
+    let mut twice = false;
+    let mut covered = false;
     for (index, one) in resources.iter().enumerate() {
         for (_, other) in resources.iter().enumerate().filter(|(position, _)| *position != index) {
             if one == other {

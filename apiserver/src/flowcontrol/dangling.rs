@@ -28,7 +28,8 @@ pub async fn run(server: &ApiServer, cancel: CancellationToken) {
     let followed = [FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS].map(|key| server.storage.caches.of(registry::of(&key)?));
     let [Some(schemas), Some(levels)] = followed else { return };
     let mut changes = server.storage.caches.changes_of(&[FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]);
-    let (mut seen, mut unfinished) = (None, false);
+    let mut seen = None;
+    let mut unfinished = false;
     loop {
         let versions = (schemas.version(), levels.version());
         if unfinished || seen != Some(versions) {

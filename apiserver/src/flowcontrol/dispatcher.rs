@@ -234,7 +234,8 @@ mod tests {
     async fn full_level_queues_only_its_own_requests() {
         let gate = Arc::new(Dispatcher::new(49, &mut Registry::default()));
         // With 49 seats and 245 shares in total, the leader-election level gets 2 seats and lends none.
-        let (one, other) = (gate.enter(&class("leader-election", "a"), 1).await.unwrap(), class("leader-election", "b"));
+        let one = gate.enter(&class("leader-election", "a"), 1).await.unwrap();
+        let other = class("leader-election", "b");
         let mut held = vec![one];
         while let Ok(Ok(permit)) = tokio::time::timeout(Duration::from_millis(20), gate.enter(&other, 1)).await {
             held.push(permit);
@@ -255,7 +256,8 @@ mod tests {
 
     #[test]
     fn maximum_shares_do_not_overflow() {
-        let (gate, mut configuration) = (Dispatcher::new(600, &mut Registry::default()), Configuration::default());
+        let gate = Dispatcher::new(600, &mut Registry::default());
+        let mut configuration = Configuration::default();
         for level in configuration.levels.values_mut() {
             (level.shares, level.borrowing) = (u32::MAX, Some(u32::MAX));
         }

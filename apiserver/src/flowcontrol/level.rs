@@ -217,7 +217,8 @@ mod tests {
         // One queue for each flow.
         let mut level = Level::default();
         level.set(LevelSpec { queuing: Some((64, 1, 3)), ..LevelSpec::default() }, 1);
-        let (greedy, modest) = (1, 2);
+        let greedy = 1;
+        let modest = 2;
         for id in 0..3 {
             level.enqueue(Waiting { id, seats: 1 }, greedy).unwrap();
         }

@@ -129,7 +129,8 @@ impl Metrics {
         for schema in schemas {
             let flow = Labels { priority_level: level.to_owned(), flow_schema: schema.to_owned() };
             let refused = |refusal: Refusal| {
-                let (priority_level, flow_schema) = (level.to_owned(), schema.to_owned());
+                let priority_level = level.to_owned();
+                let flow_schema = schema.to_owned();
                 let labels = RefusalLabels { priority_level, flow_schema, reason: refusal.reason() };
                 self.refused.get(&labels).map_or(0, |counter| counter.get())
             };
@@ -143,7 +144,8 @@ impl Metrics {
     }
 
     pub fn refused(&self, class: &Class, refusal: Refusal, waited: Duration) {
-        let (priority_level, flow_schema) = (class.level.clone(), class.schema.clone());
+        let priority_level = class.level.clone();
+        let flow_schema = class.schema.clone();
         self.refused.get_or_create(&RefusalLabels { priority_level, flow_schema, reason: refusal.reason() }).inc();
         self.waits.get_or_create(&WaitLabels { execute: false, flow: Labels::of(class) }).observe(waited.as_secs_f64());
     }

@@ -15,7 +15,9 @@ pub fn seats(info: &RequestInfo, storage: &Storage) -> u32 {
     if info.verb != "list" {
         return 1;
     }
-    let (group, version, plural) = (info.group.as_str(), info.version.as_str(), info.resource.as_str());
+    let group = info.group.as_str();
+    let version = info.version.as_str();
+    let plural = info.resource.as_str();
     let resource = registry::find(group, version, plural).or_else(|| storage.caches.custom.find(group, version, plural));
     let objects = resource.and_then(|resource| storage.caches.of(resource)).map_or(0, |cache| cache.len());
     let limit = if info.is_list_whole() { 0 } else { info.parameter("limit").parse().unwrap_or(0) };
@@ -46,7 +48,8 @@ mod tests {
 
     #[tokio::test]
     async fn list_with_name_field_selector_takes_one_seat() {
-        let (handle, path) = (testing::server().await, "/api/v1/namespaces/default/configmaps");
+        let handle = testing::server().await;
+        let path = "/api/v1/namespaces/default/configmaps";
         for number in 0..=OBJECTS_PER_SEAT {
             let map = serde_json::json!({"metadata": {"name": format!("m{number}")}});
             testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &map).await;

@@ -165,7 +165,8 @@ impl Pipeline {
         let earlier: Vec<_> = self.pending.iter().filter(conflicts).map(|earlier| earlier.done.clone()).collect();
         let is_prerequisite = scope.as_ref().is_some_and(Scope::is_prerequisite);
         let bytes = apply.as_ref().map_or(0, |apply| apply.body.len());
-        let (caller, credentials) = (self.caller.numbered(self.index + self.pending.len() as u64), self.credentials.clone());
+        let caller = self.caller.numbered(self.index + self.pending.len() as u64);
+        let credentials = self.credentials.clone();
         let done = CancellationToken::new();
         let guard = done.clone().drop_guard();
         let task = tokio::spawn(async move {
@@ -212,8 +213,8 @@ mod tests {
 
     #[test]
     fn only_objects_that_affect_each_other_are_ordered() {
-        let (crd, other_crd) =
-            ("apiextensions.k8s.io/customresourcedefinitions//x", "apiextensions.k8s.io/customresourcedefinitions//y");
+        let crd = "apiextensions.k8s.io/customresourcedefinitions//x";
+        let other_crd = "apiextensions.k8s.io/customresourcedefinitions//y";
         for (one, other, conflicts) in [
             ("/configmaps/a/x", "/configmaps/a/x", true),
             ("/configmaps/a/x", "/configmaps/a/y", false),

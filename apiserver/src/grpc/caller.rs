@@ -52,7 +52,9 @@ impl Caller {
 
     /// Clones the caller with an empty list of warnings.
     pub fn duplicate(&self) -> Self {
-        let (handle, user, notes) = (self.handle.clone(), Arc::clone(&self.user), self.notes.clone());
+        let handle = self.handle.clone();
+        let user = Arc::clone(&self.user);
+        let notes = self.notes.clone();
         Self { handle, user, notes, headers: self.headers.clone(), peer: self.peer, warnings: Mutex::default() }
     }
 

@@ -177,7 +177,9 @@ mod tests {
     use super::*;
 
     fn resource(namespace: &str, resource: &str, subresource: &str) -> pb::Resource {
-        let (namespace, resource, subresource) = (namespace.into(), resource.into(), subresource.into());
+        let namespace = namespace.into();
+        let resource = resource.into();
+        let subresource = subresource.into();
         pb::Resource { group: String::new(), version: "v1".into(), resource, namespace, subresource }
     }
 
@@ -227,7 +229,8 @@ mod tests {
 
     #[test]
     fn message_fields_cannot_inject_query_parameters() {
-        let (pods, odd) = (resource("a", "pods", ""), "?watch=true&b=# +é");
+        let pods = resource("a", "pods", "");
+        let odd = "?watch=true&b=# +é";
         let info = info(Operation::object(Method::GET, Some(&pods), odd).unwrap().parameter("x", odd)).unwrap();
         assert_eq!((info.verb.as_str(), info.name.as_str()), ("get", odd));
         assert_eq!(info.repeated, [("x".to_owned(), odd.to_owned())]);

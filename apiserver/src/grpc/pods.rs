@@ -51,7 +51,8 @@ pub(super) fn subresource(namespace: String, subresource: &str) -> Result<pb::Re
     if namespace.is_empty() {
         return Err(Status::bad_request("namespace is required"));
     }
-    let (version, resource) = ("v1".to_owned(), "pods".to_owned());
+    let version = "v1".to_owned();
+    let resource = "pods".to_owned();
     Ok(pb::Resource { group: String::new(), version, resource, namespace, subresource: subresource.to_owned() })
 }
 

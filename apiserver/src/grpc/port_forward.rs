@@ -80,7 +80,8 @@ fn frame(first_word: u32, flags: u8, payload: &[u8]) -> Vec<u8> {
 /// Builds the frames that open the error and data streams. SPDY header blocks form a single zlib stream, which is written here
 /// with uncompressed blocks.
 fn open_streams(port: u32) -> Vec<u8> {
-    let (port, mut frames) = (port.to_string(), Vec::new());
+    let port = port.to_string();
+    let mut frames = Vec::new();
     for (id, stream_type, zlib_header) in [(ERROR_STREAM, "error", &[0x78, 0x01][..]), (DATA_STREAM, "data", &[][..])] {
         let mut headers = Vec::new();
         headers.put_u32(3);
@@ -135,7 +136,9 @@ impl<R: AsyncRead + Unpin> Receiver<R> {
 
     async fn frame(&mut self) -> std::io::Result<(u32, u8, Vec<u8>)> {
         let header = self.reader.read_u64().await?;
-        let (first_word, flags, length) = ((header >> 32) as u32, (header >> 24) as u8, (header & 0xff_ffff) as usize);
+        let first_word = (header >> 32) as u32;
+        let flags = (header >> 24) as u8;
+        let length = (header & 0xff_ffff) as usize;
         if length > KUBELET_MESSAGE_BYTES_MAX {
             return Err(std::io::Error::other("an SPDY frame is too large"));
         }

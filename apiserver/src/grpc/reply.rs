@@ -41,7 +41,8 @@ impl Reply {
 
     /// A stream that ends with UNAVAILABLE when the server shuts down.
     pub fn until_shutdown(server: &ApiServer, messages: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Self {
-        let (mut shutdown, mut messages) = (server.shutdown.clone().cancelled_owned().boxed(), messages.boxed());
+        let mut shutdown = server.shutdown.clone().cancelled_owned().boxed();
+        let mut messages = messages.boxed();
         let poll = move |context: &mut Context<'_>| match shutdown.poll_unpin(context) {
             Poll::Ready(()) => Poll::Ready(Some(Err(status::shutting_down()))),
             Poll::Pending => messages.poll_next_unpin(context),

@@ -156,7 +156,8 @@ impl Requests {
             match self.state {
                 State::Header => {
                     let Some(mut header) = self.take(HEADER_BYTES) else { return Ok(None) };
-                    let (flag, length) = (header.get_u8(), header.get_u32() as usize);
+                    let flag = header.get_u8();
+                    let length = header.get_u32() as usize;
                     self.state = State::Skip(length);
                     self.state = State::Message(length, self.accept(flag, length)?);
                 }
@@ -248,7 +249,8 @@ mod tests {
 
     #[tokio::test]
     async fn rejected_message_is_skipped_and_truncated_message_fails_the_stream() {
-        let (compressed, garbage) = (Bytes::from_static(b"\x01\0\0\0\x01x"), Bytes::from_static(b"\0\0\0\0\x01\xff"));
+        let compressed = Bytes::from_static(b"\x01\0\0\0\x01x");
+        let garbage = Bytes::from_static(b"\0\0\0\0\x01\xff");
         let stream = [message(MESSAGE_BYTES_MAX), compressed, garbage, message(1), message(9).slice(..8)].concat();
         let mut requests = requests(&stream, 16 << 10);
         for expected in [Some(413), Some(501), Some(400), None, Some(400)] {

@@ -83,13 +83,15 @@ pub(super) fn details(status: &Status) -> pb::ErrorDetails {
 /// Encodes an error as gRPC trailers. If they exceed the size limit, first shortens the gRPC message, then drops the Status's
 /// causes, then shortens its message, and finally drops its details.
 pub(crate) fn trailers(status: &Status) -> HeaderMap {
-    let (mut status, mut summary) = (status.clone(), None::<String>);
+    let mut status = status.clone();
+    let mut summary = None::<String>;
     loop {
         let mut details = details(&status);
         if let Some(summary) = &summary {
             details.message.clone_from(summary);
         }
-        let (encoded, mut trailers) = (details.encode_to_vec(), HeaderMap::new());
+        let encoded = details.encode_to_vec();
+        let mut trailers = HeaderMap::new();
         // The message is percent-encoded and the details are base64, so both are valid header values.
         let _ = tonic::Status::with_details(code(&status), details.message, encoded.into()).add_header(&mut trailers);
         if trailers.values().map(http::HeaderValue::len).sum::<usize>() <= ERROR_BYTES_MAX {
@@ -194,7 +196,8 @@ mod tests {
 
     #[test]
     fn warnings_round_trip_through_headers() {
-        let (texts, mut headers) = (["unknown field \"a\\b\"", "é"], HeaderMap::new());
+        let texts = ["unknown field \"a\\b\"", "é"];
+        let mut headers = HeaderMap::new();
         warnings::write(&mut headers, &texts);
         assert_eq!(read_warnings(&headers).collect::<Vec<_>>(), texts);
     }

@@ -48,7 +48,8 @@ impl Target {
         if target.name.is_empty() {
             meta::name(&object).clone_into(&mut target.name);
         } else if !is_named && target.name != meta::name(&object) {
-            let (own, requested) = (meta::name(&object), &target.name);
+            let own = meta::name(&object);
+            let requested = &target.name;
             return Err(Status::bad_request(format!(
                 "the name of the object ({own}) does not match the request's ({requested})"
             )));
@@ -111,7 +112,8 @@ impl Target {
     /// Resolves the target's plural and namespace, and returns the resource and the object's name.
     pub async fn resolve(mut self, caller: &Caller) -> Result<(pb::Resource, String), Status> {
         let server = caller.server();
-        let (is_lookup, is_built_in) = (self.resource.resource.is_empty(), self.built_in().is_some());
+        let is_lookup = self.resource.resource.is_empty();
+        let is_built_in = self.built_in().is_some();
         // Require discovery permission, because looking up a kind reveals which APIs are installed.
         if is_lookup && !is_built_in {
             Box::pin(authorize_discovery(caller)).await?;

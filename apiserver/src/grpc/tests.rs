@@ -15,7 +15,8 @@ type Channel = tower::util::BoxCloneService<Request<tonic::body::Body>, Response
 fn channel(grpc: &Grpc, user: UserInfo) -> Channel {
     let grpc = grpc.clone();
     Channel::new(tower::service_fn(move |request: Request<tonic::body::Body>| {
-        let (grpc, user) = (grpc.clone(), user.clone());
+        let grpc = grpc.clone();
+        let user = user.clone();
         async move { Ok::<_, Infallible>(grpc.call(user, request).await) }
     }))
 }

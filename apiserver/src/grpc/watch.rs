@@ -221,7 +221,8 @@ mod tests {
     async fn json_events_are_parsed_across_chunk_boundaries() {
         let added = r#"{"type":"ADDED","object":{"metadata":{"name":"a","resourceVersion":"7"}}}"#;
         let error = r#"{"type":"ERROR","object":{"kind":"Status","code":410,"message":"too old"}}"#;
-        let (mut body, mut buffer) = (chunked(format!("{added}\n{error}\n").as_bytes(), 7), BytesMut::new());
+        let mut body = chunked(format!("{added}\n{error}\n").as_bytes(), 7);
+        let mut buffer = BytesMut::new();
         let (event_type, json) = parse_event(&next_line(&mut body, &mut buffer).await.unwrap().unwrap()).unwrap();
         let event = object_event(event_type, json, Encoding::Json).unwrap();
         assert_eq!((event.r#type.as_str(), event.resource_version.as_str()), ("ADDED", "7"));

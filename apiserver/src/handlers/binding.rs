@@ -62,7 +62,8 @@ fn bound_bytes(pod: &Encoded, binding: &Value, now: Timestamp) -> Result<Bytes, 
 
 /// The target must be a Node with a name. Kubernetes reports violations as 500.
 fn check_target(binding: &Value) -> Result<(), Status> {
-    let (kind, name) = (text(binding, "/target/kind"), text(binding, "/target/name"));
+    let kind = text(binding, "/target/kind");
+    let name = text(binding, "/target/name");
     let mut errors = Vec::new();
     if !matches!(kind, "" | "Node") {
         errors.push(FieldError::not_supported("target.kind", &json!(kind), &["Node", "<empty>"]).to_string());
@@ -153,7 +154,8 @@ mod tests {
     proptest! {
         #[test]
         fn reduced_and_whole_pods_are_bound_alike(fields in subsequence(pod_fields(), 0..6), node in ".{1,8}") {
-            let (mut pod, now) = (json!({"metadata": {"name": "a", "generation": 1}}), Timestamp::UNIX_EPOCH);
+            let mut pod = json!({"metadata": {"name": "a", "generation": 1}});
+            let now = Timestamp::UNIX_EPOCH;
             for (section, field, value) in fields {
                 pod[section][field] = value;
             }

@@ -81,8 +81,10 @@ impl Change<'_> {
     }
 
     fn check_preconditions(&self, new: &Value, old: &Value) -> Result<(), Status> {
-        let (key, name) = (&self.resource.key, meta::name(old));
-        let (sent, current) = (meta::resource_version(new), meta::resource_version(old));
+        let key = &self.resource.key;
+        let name = meta::name(old);
+        let sent = meta::resource_version(new);
+        let current = meta::resource_version(old);
         if !sent.is_empty() && sent != "0" && sent != current {
             return Err(Status::modified(key.group, key.plural, name));
         }
@@ -148,7 +150,8 @@ impl Change<'_> {
 
 /// The 409 for an update whose UID does not match. `found` is empty if the object does not exist.
 pub(super) fn uid_conflict(resource: &Resource, sent: &Value, found: &str) -> Status {
-    let (name, wanted) = (meta::name(sent), meta::uid(sent));
+    let name = meta::name(sent);
+    let wanted = meta::uid(sent);
     let stored = keys::object(resource, meta::namespace(sent), name);
     // Kubernetes' message includes the `/registry` prefix only for custom resources.
     let prefix = if resource.strategy.custom().is_some() { "" } else { "/registry" };

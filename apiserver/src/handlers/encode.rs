@@ -202,7 +202,8 @@ pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: Incl
 
 fn json_pieces(resource: &Resource, page: &Page) -> Vec<Chunk> {
     let token = page.continue_token.as_str();
-    let (version, kind) = (resource.key.api_version(), resource.list_kind());
+    let version = resource.key.api_version();
+    let kind = resource.list_kind();
     let chunks = list_chunks(
         &version,
         &kind,

@@ -75,7 +75,8 @@ fn basics(server: &ApiServer) -> [Check; 3] {
 }
 
 fn start(server: &ApiServer) -> impl Iterator<Item = Check> {
-    let (synced, bootstrapped) = (is_synced(server), server.is_bootstrapped());
+    let synced = is_synced(server);
+    let bootstrapped = server.is_bootstrapped();
     START.into_iter().map(move |(name, needs)| {
         let is_done = match needs {
             Needs::Nothing => true,
@@ -108,7 +109,8 @@ pub struct UnreadableSecrets {
 pub fn unreadable_secrets(server: &ApiServer) -> Option<UnreadableSecrets> {
     let cache = server.storage.caches.of(registry::of(&SECRETS)?)?;
     let (key, reason) = cache.first_unreadable("")?;
-    let (unreadable, readable) = (cache.unreadable_count(), cache.len());
+    let unreadable = cache.unreadable_count();
+    let readable = cache.len();
     let first = key.strip_prefix(cache.prefix.as_str()).unwrap_or(&key);
     let message = format!("cannot decrypt {unreadable} of {} Secrets, such as {first}: {reason}", unreadable + readable);
     Some(UnreadableSecrets { is_majority: unreadable > readable, message })
@@ -189,7 +191,8 @@ fn plain(code: StatusCode, text: String) -> Response<Body> {
 /// Returns whether all checks pass, and the response text. Failure reasons are withheld because this endpoint is public, unlike
 /// the endpoints of individual checks.
 fn render_checks(name: &str, checks: &[Check], excluded: &[&str], is_verbose: bool) -> (bool, String) {
-    let (mut text, mut is_well) = (String::new(), true);
+    let mut text = String::new();
+    let mut is_well = true;
     for (check, problem) in checks {
         text += &match problem {
             _ if excluded.contains(check) => format!("[+]{check} excluded: ok\n"),

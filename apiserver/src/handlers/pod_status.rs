@@ -46,7 +46,8 @@ pub(super) async fn try_change(
     if request.dry_run || !server.admission.try_reduce(&mut request) {
         return Ok(None);
     }
-    let (change, hooks) = (Change { server, resource, part: Part::Status, owners, request: &request }, Hooks::None);
+    let change = Change { server, resource, part: Part::Status, owners, request: &request };
+    let hooks = Hooks::None;
     let mut transaction = server.storage.begin(resource, request.namespace, request.name).await?;
     let (written, outcome) = loop {
         let stored = {

@@ -155,7 +155,8 @@ pub fn options(resource: &Resource, info: &RequestInfo) -> Result<ListOptions, S
 /// Determines the `resourceVersion` semantics of a list.
 /// <https://kubernetes.io/docs/reference/using-api/api-concepts/#semantics-for-get-and-list>
 fn version_match(info: &RequestInfo, limit: usize) -> Result<VersionMatch, Status> {
-    let (given, token) = (info.parameter("resourceVersion"), info.parameter("continue"));
+    let given = info.parameter("resourceVersion");
+    let token = info.parameter("continue");
     if !token.is_empty() && !matches!(given, "" | "0") {
         // An invalid token takes precedence over this error.
         continue_token::decode(token, "")?;
@@ -174,7 +175,8 @@ fn version_match(info: &RequestInfo, limit: usize) -> Result<VersionMatch, Statu
 
 /// Rejects invalid combinations of list options.
 fn validate_list_options(info: &RequestInfo) -> Result<(), Status> {
-    let (given, matched) = (info.parameter("resourceVersion"), info.parameter("resourceVersionMatch"));
+    let given = info.parameter("resourceVersion");
+    let matched = info.parameter("resourceVersionMatch");
     let mut errors = Vec::new();
     if !matched.is_empty() {
         let mut forbid = |detail: &str| errors.push(FieldError::forbidden("resourceVersionMatch", detail));

@@ -123,7 +123,8 @@ enum Change {
 
 /// Handles `get`, `update` and `patch` of `scale`.
 pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
-    let (namespace, name) = (call.info.namespace.as_str(), call.info.name.as_str());
+    let namespace = call.info.namespace.as_str();
+    let name = call.info.name.as_str();
     if call.info.verb == "get" {
         let accepted = negotiate::accept(&call.headers, resource)?;
         let object = server.storage.get(resource, namespace, name).await?.encoded.value();

@@ -117,7 +117,8 @@ pub async fn create_object(
         Owners::Written(manager) => ownership::created(resource, &mut object, manager, now),
         Owners::Applied => Vec::new(),
     };
-    let (requested, base) = (meta::name(&object).to_owned(), meta::text(&object, "generateName").to_owned());
+    let requested = meta::name(&object).to_owned();
+    let base = meta::text(&object, "generateName").to_owned();
     let mut request = Request::of(call, resource, Operation::Create, &requested)?;
     request.generate_name = &base;
     server.admission.mutate(&request, &mut object, &Value::Null).await?;
@@ -172,7 +173,8 @@ async fn store_new(
     if request.dry_run {
         return Box::pin(dry_run_create(server, request, &object)).await;
     }
-    let (resource, holds) = (request.resource, request.take_conditions());
+    let resource = request.resource;
+    let holds = request.take_conditions();
     loop {
         let mut new = server.storage.prepare(resource, object).await?;
         let mut created = server.storage.create(resource, &new, &guard, &holds).await;
@@ -229,7 +231,8 @@ pub(super) fn refusal(resource: &Resource, object: &Value, errors: &[FieldError]
 
 /// Rejects an object whose name is missing or differs from the one in the path.
 pub fn check_name(object: &Value, call: &Call) -> Result<(), Status> {
-    let (name, wanted) = (meta::name(object), &call.info.name);
+    let name = meta::name(object);
+    let wanted = &call.info.name;
     match name {
         "" => Err(patch::nameless(wanted)),
         name if name == wanted => Ok(()),
@@ -251,7 +254,8 @@ pub async fn update(server: &ApiServer, call: &Call, resource: &'static Resource
         Ok::<_, Status>(sent)
     };
     // Decode up front so that body errors take precedence. Only retries and create-on-update decode again.
-    let (mut first, owners) = (Some(read()?), Owners::Written(&options.manager));
+    let mut first = Some(read()?);
+    let owners = Owners::Written(&options.manager);
     let mut sent = |_: &Value| Ok(resource.to_stored(first.take().map_or_else(read, Ok)?));
     if resource.key == PODS
         && part == Part::Status

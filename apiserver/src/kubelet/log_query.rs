@@ -20,7 +20,8 @@ pub(super) fn read(info: &RequestInfo) -> Result<Vec<(&'static str, String)>, St
     // Old clients send `null` for an unset time.
     let since_time = info.query.get("sinceTime").filter(|text| !matches!(text.as_str(), "" | "null"));
     let since_time = since_time.map(|text| read_time(text, false)).transpose().map_err(Status::bad_request)?;
-    let (tail, limit) = (number("tailLines")?, number("limitBytes")?);
+    let tail = number("tailLines")?;
+    let limit = number("limitBytes")?;
 
     let mut errors = Vec::new();
     let since_alone = since_seconds.filter(|_| since_time.is_none());

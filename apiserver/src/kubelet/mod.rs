@@ -405,7 +405,8 @@ mod tests {
     #[tokio::test]
     async fn only_unverified_client_accepts_untrusted_kubelet_certificate() {
         let log = |_| async { Response::new(Full::new(Bytes::from("a line"))) };
-        let (kubelet, stranger) = (Extension::start(&["localhost"], None, log).await, Authority::new());
+        let kubelet = Extension::start(&["localhost"], None, log).await;
+        let stranger = Authority::new();
         let identity = stranger.sign("kube-apiserver", &[]).resolver().unwrap();
         let client = KubeletClient::new(Trust::Authorities(stranger.certificate.as_bytes()), Some(identity)).unwrap();
         let read = async |client: &KubeletClient| client.get("localhost", kubelet.port, "/", 100, CONNECT_DEADLINE).await;
@@ -443,7 +444,8 @@ mod tests {
     #[tokio::test]
     async fn client_follows_its_ca_file() {
         let log = |_| async { Response::new(Full::new(Bytes::from("a line"))) };
-        let (kubelet, other) = (Extension::start(&["localhost"], None, log).await, Authority::new().certificate);
+        let kubelet = Extension::start(&["localhost"], None, log).await;
+        let other = Authority::new().certificate;
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), &other).unwrap();
         let client = KubeletClient::with_ca_file(file.path().to_owned(), None).unwrap();

@@ -114,7 +114,8 @@ pub fn observe_webhook(name: &str, phase: Phase, operation: Operation, rejected:
 /// Records the result and latency of evaluating a policy for one binding.
 pub fn observe_policy(policy: &str, binding: &str, rejected: bool, began: Instant) {
     let enforcement_action = if rejected { "deny" } else { "allow" };
-    let (policy, policy_binding) = (policy.to_owned(), binding.to_owned());
+    let policy = policy.to_owned();
+    let policy_binding = binding.to_owned();
     let labels = PolicyLabels { enforcement_action, error_type: "no_error", policy, policy_binding };
     POLICIES.get_or_create(&labels).inc();
     POLICY_SECONDS.get_or_create(&labels).observe(began.elapsed().as_secs_f64());

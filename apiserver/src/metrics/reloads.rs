@@ -52,7 +52,8 @@ impl Reloads {
     pub fn register(&self, prefix: &str, registry: &mut Registry) {
         let name = |name: &str| format!("{prefix}_{name}");
         registry.register(name("automatic_reloads"), "Automatic configuration reloads", self.reloads.clone());
-        let (help, when) = ("Time of the last automatic configuration reload", self.reloaded_at.clone());
+        let help = "Time of the last automatic configuration reload";
+        let when = self.reloaded_at.clone();
         registry.register(name("automatic_reload_last_timestamp_seconds"), help, when);
         registry.register(name("last_config_info"), "Hash of the configuration in effect", self.configuration.clone());
     }

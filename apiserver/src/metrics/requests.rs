@@ -169,7 +169,8 @@ impl Requests {
             self.deprecated.get_or_create(&Deprecated { group, removed_release: "", resource, subresource, version }).set(1);
         }
         let new = || {
-            let (seconds, bytes) = (OnceLock::new(), OnceLock::new());
+            let seconds = OnceLock::new();
+            let bytes = OnceLock::new();
             Arc::new(Series { asked: labels.clone(), seconds, bytes, answers: Mutex::default() })
         };
         Arc::clone(self.known.write().entry(labels.clone()).or_insert_with(new))

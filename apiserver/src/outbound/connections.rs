@@ -38,7 +38,8 @@ impl Server {
     /// The pool key for one of a target's addresses.
     #[must_use]
     pub fn of(address: &str, target: &Target, identity: Option<&Identity>) -> Self {
-        let (host, authorities) = (target.host.clone(), target.authorities.clone());
+        let host = target.host.clone();
+        let authorities = target.authorities.clone();
         let shown = identity.map(|identity| identity.certificate.clone()).unwrap_or_default();
         Self { address: address.to_owned(), host, authorities, insecure: target.insecure, client_certificate: shown }
     }
@@ -221,7 +222,8 @@ mod tests {
     /// Starts a server that counts connections and closes each after `answers` responses.
     async fn server(answers: usize) -> (String, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, count) = (listener.local_addr().unwrap().to_string(), Arc::new(AtomicUsize::new(0)));
+        let address = listener.local_addr().unwrap().to_string();
+        let count = Arc::new(AtomicUsize::new(0));
         let connections = Arc::clone(&count);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -247,7 +249,8 @@ mod tests {
     #[tokio::test]
     async fn connection_is_reused_until_the_server_closes_it() {
         for (answers, expected) in [(usize::MAX, 1), (1, 4), (2, 2)] {
-            let ((address, count), connections) = (server(answers).await, Connections::default());
+            let (address, count) = server(answers).await;
+            let connections = Connections::default();
             for _ in 0..4 {
                 let answer = ask(&connections, vec![address.clone()], Duration::from_secs(60)).await.unwrap();
                 assert_eq!((answer.code, answer.body.as_ref()), (StatusCode::OK, b"yes".as_slice()));
@@ -259,7 +262,8 @@ mod tests {
     #[tokio::test]
     async fn address_that_timed_out_is_tried_last() {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let ((there, _), silent) = (server(usize::MAX).await, silent.local_addr().unwrap().to_string());
+        let (there, _) = server(usize::MAX).await;
+        let silent = silent.local_addr().unwrap().to_string();
         let connections = Connections::default();
         let error = ask(&connections, vec![silent.clone()], Duration::from_millis(100)).await.err();
         assert_eq!(error.as_deref(), Some("context deadline exceeded"));
@@ -270,7 +274,8 @@ mod tests {
 
     #[tokio::test]
     async fn connection_returns_to_pool_after_response_is_read() {
-        let ((address, count), connections) = (server(usize::MAX).await, Arc::new(Connections::default()));
+        let (address, count) = server(usize::MAX).await;
+        let connections = Arc::new(Connections::default());
         let target = Target::of_client_config(&serde_json::json!({"url": "http://x"})).unwrap();
         let key = Server::of(&address, &target, None);
         let (_, mut open) = connections.open(&[address], &target, None).await.unwrap();

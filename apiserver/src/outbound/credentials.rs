@@ -82,10 +82,8 @@ mod tests {
         let users: Vec<String> = users.iter().map(|name| format!("{{name: '{name}', user: {{token: '{name}'}}}}")).collect();
         let parse = |text: String| Credentials::parse(text.as_bytes(), |_| Ok(Vec::new())).unwrap();
         let context = "current-context: c, contexts: [{name: c, context: {user: other}}]";
-        let (all, some) = (
-            parse(format!("{{users: [{}], {context}}}", users.join(", "))),
-            parse(format!("{{users: [{}, {}], {context}}}", users[2], users[4])),
-        );
+        let all = parse(format!("{{users: [{}], {context}}}", users.join(", ")));
+        let some = parse(format!("{{users: [{}, {}], {context}}}", users[2], users[4]));
         let shown = |credentials: &Credentials, url: &str| {
             let target = Target::of_client_config(&serde_json::json!({ "url": url })).unwrap();
             credentials.of(&target).and_then(|found| found.authorization).unwrap()

@@ -49,7 +49,8 @@ impl Endpoints {
         addresses: &[String],
         connect: impl Fn(String) -> BoxFuture<'a, Result<C, String>>,
     ) -> Result<(String, C), String> {
-        let (mut tries, mut refusal) = (FuturesUnordered::new(), None);
+        let mut tries = FuturesUnordered::new();
+        let mut refusal = None;
         let mut next = addresses.iter().take(TRIED_MAX).peekable();
         loop {
             let begun = next.next();
@@ -75,7 +76,8 @@ mod tests {
 
     #[tokio::test]
     async fn unresponsive_endpoint_is_tried_last() {
-        let (endpoints, addresses) = (Endpoints::default(), ["gone", "closed", "there"].map(str::to_owned));
+        let endpoints = Endpoints::default();
+        let addresses = ["gone", "closed", "there"].map(str::to_owned);
         let connect = |address: String| {
             let tried = async move {
                 match address.as_str() {

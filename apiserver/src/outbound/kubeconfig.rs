@@ -66,7 +66,8 @@ impl Server {
 
     /// Like [`Self::ask`], with the details of a failure.
     pub async fn post_with_retries(&self, body: &Value, deadline: Duration) -> Result<Value, Failure> {
-        let (until, mut pause) = (tokio::time::Instant::now() + deadline, PAUSE);
+        let until = tokio::time::Instant::now() + deadline;
+        let mut pause = PAUSE;
         for _ in 1..ATTEMPTS {
             match self.exchange(body, until).await {
                 Err(failure) if failure.is_temporary && tokio::time::Instant::now() + pause < until => {}

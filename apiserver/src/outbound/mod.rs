@@ -118,7 +118,8 @@ impl Target {
         }
         let service = &config["service"];
         let part = |name: &str| service[name].as_str().unwrap_or_default().to_owned();
-        let (namespace, name) = (part("namespace"), part("name"));
+        let namespace = part("namespace");
+        let name = part("name");
         let path = match part("path") {
             path if path.is_empty() => "/".to_owned(),
             path if path.starts_with('/') => path,

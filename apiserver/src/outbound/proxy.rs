@@ -179,7 +179,8 @@ mod tests {
 
     /// Serves one `CONNECT` tunnel and sends the request head to `sender`.
     async fn lead(near: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, sender: mpsc::Sender<String>) {
-        let (mut near, mut head) = (BufReader::new(near), String::new());
+        let mut near = BufReader::new(near);
+        let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             assert_ne!(near.read_line(&mut head).await.unwrap(), 0);
         }
@@ -213,7 +214,8 @@ mod tests {
         let acceptor = acceptor(&webhook.authority.sign("proxy", &["localhost"]), None);
         let listener = TcpListener::bind("localhost:0").await.unwrap();
         let proxy = format!("{scheme}://me:secret@localhost:{}", listener.local_addr().unwrap().port());
-        let ((sender, mut receiver), scheme) = (mpsc::channel(8), scheme.to_owned());
+        let (sender, mut receiver) = mpsc::channel(8);
+        let scheme = scheme.to_owned();
         tokio::spawn(async move {
             let (near, _) = listener.accept().await.unwrap();
             match scheme.as_str() {

@@ -96,7 +96,8 @@ impl Authorities {
 /// Checks the validity period and server name of a directly trusted certificate.
 fn check_own(certificate: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<(), rustls::Error> {
     let parsed = x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?.1;
-    let (now, validity) = (now.as_secs().cast_signed(), parsed.validity());
+    let now = now.as_secs().cast_signed();
+    let validity = parsed.validity();
     if now < validity.not_before.timestamp() {
         return Err(CertificateError::NotValidYet.into());
     }

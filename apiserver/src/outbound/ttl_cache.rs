@@ -45,7 +45,9 @@ mod tests {
 
     #[test]
     fn expired_entries_free_capacity() {
-        let (remembered, now, minute) = (TtlCache::default(), Instant::now(), Duration::from_secs(60));
+        let remembered = TtlCache::default();
+        let now = Instant::now();
+        let minute = Duration::from_secs(60);
         (0..ENTRIES_MAX).for_each(|key| remembered.insert(key, "early", minute, now));
         remembered.insert(ENTRIES_MAX, "no room", minute, now);
         assert_eq!((remembered.get(&0, now), remembered.get(&ENTRIES_MAX, now)), (Some("early"), None));

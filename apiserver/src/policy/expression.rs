@@ -110,7 +110,8 @@ mod tests {
     fn each_variable_gets_its_own_per_expression_cost_limit() {
         let variable = |name: &str| json!({"name": name, "expression": "sets.intersects(params.ones, params.twos)"});
         let policy = json!({"spec": {"variables": [variable("a"), variable("b")]}});
-        let (base, mut budget) = (BTreeMap::new(), Budget::new(Budget::PER_OBJECT));
+        let base = BTreeMap::new();
+        let mut budget = Budget::new(Budget::PER_OBJECT);
         let scope = Scope::new(&base, &policy, &json!({"ones": vec![1; 850], "twos": vec![2; 850]}));
         let value = scope.evaluate("variables.a || variables.b", &mut budget).map(|value| value.to_string());
         assert_eq!(value, Ok("false".into()));

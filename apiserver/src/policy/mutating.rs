@@ -78,7 +78,8 @@ fn mutated(resource: &Resource, object: &Value, mutation: &Value, scope: &Scope<
 }
 
 fn denied(request: &Request<'_>, bound: &Bound, error: &str) -> Status {
-    let (policy, binding) = (bound.policy_name(), bound.binding_name());
+    let policy = bound.policy_name();
+    let binding = bound.binding_name();
     let message = format!("policy '{policy}' with binding '{binding}' denied request: {error}");
     let mut status = request.forbidden("").with_cause("", message.clone(), "");
     status.message = message;
@@ -112,7 +113,8 @@ impl Plugin for MutatingAdmissionPolicy {
         if bound.is_empty() {
             return Ok(());
         }
-        let (mut hooks, rights) = (request.hooks(self.name(), object), CelAuthorizer::of(context));
+        let mut hooks = request.hooks(self.name(), object);
+        let rights = CelAuthorizer::of(context);
         for bound in bound {
             let name = format!("{}/{}", bound.policy_name(), bound.binding_name());
             if !hooks.should_invoke(&name) {
@@ -178,7 +180,9 @@ fn run(
     (object, old): (&Value, &Value),
     namespace: Option<&Value>,
 ) -> Result<Option<Value>, String> {
-    let (mut current, mut has_say, ignores) = (object.clone(), false, bound.ignores_failures());
+    let mut current = object.clone();
+    let mut has_say = false;
+    let ignores = bound.ignores_failures();
     let parameters = match &bound.parameters {
         Ok(parameters) => parameters.as_slice(),
         Err(_) if ignores => &[],

@@ -84,7 +84,8 @@ fn applying(
     old: &Value,
 ) -> Vec<(Arc<Value>, Arc<Value>, &'static Resource)> {
     let Some(policies) = candidates(context, policies, prefilter, request) else { return Vec::new() };
-    let (bindings, matcher) = (lookup::all_decoded(&context.storage, bindings), Matcher::new(context, request));
+    let bindings = lookup::all_decoded(&context.storage, bindings);
+    let matcher = Matcher::new(context, request);
     let mut bound = Vec::new();
     for policy in policies.iter() {
         let Some(matched) = matches(&matcher, &policy["spec"]["matchConstraints"], object, old) else { continue };
@@ -118,12 +119,14 @@ fn passes_filters(matcher: &Matcher<'_>, resources: &Value, object: &Value, old:
 
 /// Resolves a binding's `paramRef`, in the API version of the policy's `paramKind`.
 async fn parameters(context: &Context, policy: &Value, binding: &Value, request: &Request<'_>) -> Result<Vec<Value>, String> {
-    let (kind, reference) = (&policy["spec"]["paramKind"], &binding["spec"]["paramRef"]);
+    let kind = &policy["spec"]["paramKind"];
+    let reference = &binding["spec"]["paramRef"];
     if kind.is_null() || reference.is_null() {
         return Ok(vec![Value::Null]);
     }
     let text = |value: &Value, field: &str| value[field].as_str().unwrap_or_default().to_owned();
-    let (api_version, kind) = (text(kind, "apiVersion"), text(kind, "kind"));
+    let api_version = text(kind, "apiVersion");
+    let kind = text(kind, "kind");
     let custom = || context.storage.caches.custom.find_kind(&api_version, &kind);
     let resource = registry::find_kind(&api_version, &kind).or_else(custom);
     let resource = resource.ok_or_else(|| {

@@ -25,7 +25,8 @@ pub async fn run(storage: Storage, cancel: CancellationToken) {
     let Some(resource) = registry::of(&VALIDATING_ADMISSION_POLICIES) else { return };
     let Some(cache) = storage.caches.of(resource) else { return };
     let mut updates = storage.caches.changes_of(&[VALIDATING_ADMISSION_POLICIES]);
-    let (mut seen, mut unfinished) = (None, false);
+    let mut seen = None;
+    let mut unfinished = false;
     loop {
         let changes = cache.version();
         if unfinished || seen != Some(changes) {

@@ -283,7 +283,8 @@ async fn cel_authorizer_applies_role_bindings_to_their_namespace_object() {
     configure(&handle, &format!("{POLICIES}/validatingadmissionpolicies"), &policy(spec)).await;
     let binding = binding(Value::Null, json!({ "validationActions": ["Deny"] }));
     configure(&handle, &format!("{POLICIES}/validatingadmissionpolicybindings"), &binding).await;
-    let (jane, labels) = (UserInfo::authenticated("jane", [""; 0]), json!({ "metadata": { "labels": { "a": "b" } } }));
+    let jane = UserInfo::authenticated("jane", [""; 0]);
+    let labels = json!({ "metadata": { "labels": { "a": "b" } } });
     let (code, body) = testing::eventually(async || {
         let answer = testing::call(&handle, &jane, Method::PATCH, "/api/v1/namespaces/default", &labels).await;
         (answer.0 != 403).then_some(answer)
@@ -385,12 +386,14 @@ async fn scale_is_validated_with_stored_status_not_client_status() {
     configure(&handle, &format!("{POLICIES}/validatingadmissionpolicies"), &policy(spec)).await;
     let binding = binding(Value::Null, json!({ "validationActions": ["Deny"] }));
     configure(&handle, &format!("{POLICIES}/validatingadmissionpolicybindings"), &binding).await;
-    let (deployments, labels) = ("/apis/apps/v1/namespaces/default/deployments", json!({ "app": "a" }));
+    let deployments = "/apis/apps/v1/namespaces/default/deployments";
+    let labels = json!({ "app": "a" });
     let template = json!({ "metadata": { "labels": labels }, "spec": { "containers": [{ "name": "c", "image": "i" }] } });
     let spec = json!({ "selector": { "matchLabels": labels }, "template": template });
     configure(&handle, deployments, &json!({ "metadata": { "name": "a" }, "spec": spec })).await;
     for (namespace, replicas, code) in [("default", 4, 422), ("other", 3, 400), ("default", 3, 200)] {
-        let (metadata, status) = (json!({ "name": "a", "namespace": namespace }), json!({ "selector": "app=b" }));
+        let metadata = json!({ "name": "a", "namespace": namespace });
+        let status = json!({ "selector": "app=b" });
         let scale = json!({ "metadata": metadata, "spec": { "replicas": replicas }, "status": status });
         let answer = testing::send(&handle, Method::PUT, &format!("{deployments}/a/scale"), &[], scale.to_string()).await;
         assert_eq!(answer.code, code, "{scale}: {}", answer.json());
@@ -401,7 +404,8 @@ async fn scale_is_validated_with_stored_status_not_client_status() {
 async fn claim_status_fields_removed_by_mutation_need_no_permission() {
     const GROUP: &str = "rbac.authorization.k8s.io";
     let handle = testing::server().await;
-    let (roles, parts) = (format!("/apis/{GROUP}/v1/namespaces/default"), ["resourceclaims/status"]);
+    let roles = format!("/apis/{GROUP}/v1/namespaces/default");
+    let parts = ["resourceclaims/status"];
     let rule = json!({ "apiGroups": ["resource.k8s.io"], "resources": parts, "verbs": ["patch"] });
     configure(&handle, &format!("{roles}/roles"), &json!({ "metadata": { "name": "r" }, "rules": [rule] })).await;
     let granted = json!({
@@ -422,7 +426,8 @@ async fn claim_status_fields_removed_by_mutation_need_no_permission() {
     configure(&handle, claims, &json!({ "metadata": { "name": "a" }, "spec": { "devices": { "requests": [request] } } })).await;
     let result = json!({ "request": "gpu", "driver": "gpu.example.com", "pool": "n", "device": "0" });
     let allocated = json!({ "status": { "allocation": { "devices": { "results": [result] } } } });
-    let (jane, path) = (UserInfo::authenticated("jane", [""; 0]), format!("{claims}/a/status"));
+    let jane = UserInfo::authenticated("jane", [""; 0]);
+    let path = format!("{claims}/a/status");
     let (code, body) = testing::eventually(async || {
         let answer = testing::call(&handle, &jane, Method::PATCH, &path, &allocated).await;
         (answer.0 != 403).then_some(answer)

@@ -162,7 +162,9 @@ impl Plugin for ValidatingAdmissionPolicy {
 
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let keys = (&VALIDATING_ADMISSION_POLICIES, &VALIDATING_ADMISSION_POLICY_BINDINGS);
-        let (mut allowed, mut annotations, rights) = (Ok(()), Annotations::default(), CelAuthorizer::of(context));
+        let mut allowed = Ok(());
+        let mut annotations = Annotations::default();
+        let rights = CelAuthorizer::of(context);
         // Return the first denial, but collect warnings and annotations from all policies.
         for bound in select(context, keys, &self.0, request, object, old).await {
             let began = Instant::now();

@@ -102,7 +102,8 @@ fn start_watch(server: &ApiServer, call: &Call, node: &str, sources: Sources) ->
     let longest = server.options.settings.watch_life.mul_f64(rand::random_range(1.0..2.0));
     let timeout = if seconds > 0 { Duration::from_secs(seconds.unsigned_abs()).min(longest) } else { longest };
     let slot = (limit::take(&server.watches, &call.user.name)?, server.counters.long_running(info, &call.headers));
-    let (version, objects) = (read::parse_version(info.parameter("resourceVersion"))?, sources.snapshot()?);
+    let version = read::parse_version(info.parameter("resourceVersion"))?;
+    let objects = sources.snapshot()?;
     let view = match server.listed_views.take(node) {
         _ if version == 0 => View::default(),
         Some(listed) if listed.version() == version => listed,
@@ -113,7 +114,8 @@ fn start_watch(server: &ApiServer, call: &Call, node: &str, sources: Sources) ->
     }
     let watch = Watch::new(sources, node, view);
     let outbox = Outbox::default();
-    let (shutdown, mut cut_off) = (server.shutdown.clone(), server.storage.cut_off.clone());
+    let shutdown = server.shutdown.clone();
+    let mut cut_off = server.storage.cut_off.clone();
     let body = outbox.clone().into_body(async move {
         let _slot = slot;
         tokio::select! {

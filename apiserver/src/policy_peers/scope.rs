@@ -145,7 +145,8 @@ impl Scope {
     }
 
     fn own_pods(&self, objects: &Objects) -> Vec<Arc<CachedObject>> {
-        let (resource, any) = (objects.pod_resource, LabelSelector::default());
+        let resource = objects.pod_resource;
+        let any = LabelSelector::default();
         let candidates = objects.pods.candidates(&self.own_interest(resource), &any, &resource.prefix, &resource.prefix);
         candidates.filter(|pod| self.is_own(resource, pod)).cloned().collect()
     }

@@ -37,7 +37,8 @@ async fn get(handle: &Handle, user: &UserInfo, path: &str) -> (u16, Value) {
 
 /// Creates a pod without an address. Its `app` label and its port have the pod's name.
 async fn create_pod(handle: &Handle, path: &str, name: &str, node: &str) {
-    let (env, ports) = (json!([{"name": "KEY", "value": "private"}]), json!([{"name": name, "containerPort": 80}]));
+    let env = json!([{"name": "KEY", "value": "private"}]);
+    let ports = json!([{"name": name, "containerPort": 80}]);
     let pod = json!({
         "metadata": {"name": name, "labels": {"app": name}, "annotations": {"note": "private"}},
         "spec": {"nodeName": node, "containers": [{"name": "private", "image": "private", "env": env, "ports": ports}]},
@@ -148,7 +149,8 @@ async fn node_reads_only_the_projection_of_a_peer() {
     let handle = cluster().await;
     create_policy(&handle, "db", ingress_from(json!({"podSelector": app("web")}))).await;
     let (_, list) = get(&handle, &node("a"), ALL_PODS).await;
-    let (web, ports) = (&list["items"][1], json!([{"name": "web", "protocol": "TCP", "containerPort": 80}]));
+    let web = &list["items"][1];
+    let ports = json!([{"name": "web", "protocol": "TCP", "containerPort": 80}]);
     assert_eq!(web["metadata"]["labels"], json!({"app": "web"}));
     assert_eq!(web["spec"], json!({"nodeName": "b", "hostNetwork": false, "containers": [{"ports": ports}]}));
     assert_eq!(web["status"], json!({"podIPs": [{"ip": "10.244.1.2"}]}));

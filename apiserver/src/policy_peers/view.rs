@@ -28,7 +28,8 @@ pub struct View {
 
 impl View {
     pub fn of(node: &str, objects: &Objects) -> Self {
-        let (scope, mut view) = (Scope::of(node, objects), Self::default());
+        let scope = Scope::of(node, objects);
+        let mut view = Self::default();
         for key in scope.keys(objects) {
             let pod = scope.get(objects, &key);
             view.replace(key, pod);

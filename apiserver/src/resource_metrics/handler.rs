@@ -99,7 +99,8 @@ fn put_time<T>(metrics: &mut Value, measured: &Measured<T>) -> Option<()> {
 
 /// Formats a duration in Go syntax, such as `1m15.25s`.
 fn window(milliseconds: i64) -> String {
-    let (minutes, rest) = (milliseconds / 60_000, milliseconds % 60_000);
+    let minutes = milliseconds / 60_000;
+    let rest = milliseconds % 60_000;
     let seconds = format!("{}.{:03}", rest / 1000, rest % 1000);
     let seconds = seconds.trim_end_matches('0').trim_end_matches('.');
     if minutes == 0 { format!("{seconds}s") } else { format!("{minutes}m{seconds}s") }

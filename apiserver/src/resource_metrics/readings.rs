@@ -77,7 +77,9 @@ fn labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
             return Some((labels, rest));
         }
         let (name, quoted) = rest.split_once("=\"")?;
-        let (mut value, mut escaped, mut end) = (String::new(), false, None);
+        let mut value = String::new();
+        let mut escaped = false;
+        let mut end = None;
         for (index, character) in quoted.char_indices() {
             match character {
                 'n' if escaped => value.push('\n'),

@@ -94,7 +94,8 @@ fn joined(chunks: Arc<Vec<Chunk>>) -> Body {
     let first = Chunk::join(chunks.get(..1).unwrap_or_default());
     let rest = Rest::join(chunks);
     let compressed = futures::stream::try_unfold(Some(0), move |number| {
-        let (first, rest) = (first.clone(), rest.clone());
+        let first = first.clone();
+        let rest = rest.clone();
         async move {
             let Some(number) = number else { return Ok(None) };
             let (chunk, sum) = rest.piece(number).await?;
@@ -251,7 +252,8 @@ mod tests {
 
     async fn unpacked(body: Body) -> Vec<u8> {
         let packed = body.collect().await.unwrap().to_bytes();
-        let (mut file, mut unpacked) = (flate2::bufread::GzDecoder::new(&packed[..]), Vec::new());
+        let mut file = flate2::bufread::GzDecoder::new(&packed[..]);
+        let mut unpacked = Vec::new();
         file.read_to_end(&mut unpacked).unwrap();
         assert!(file.into_inner().is_empty(), "the body is a single gzip member");
         unpacked

@@ -38,7 +38,8 @@ mod tests {
 
     /// Returns the lengths of the messages decoded from `data`, and the error that ended the stream.
     async fn decode_messages(data: &[u8]) -> (Vec<usize>, Option<Error>) {
-        let (mut socket, mut lengths) = (open(tokio::io::join(data, tokio::io::sink())).await, Vec::new());
+        let mut socket = open(tokio::io::join(data, tokio::io::sink())).await;
+        let mut lengths = Vec::new();
         loop {
             match socket.next().await {
                 Some(Ok(message)) if message.is_text() || message.is_binary() => lengths.push(message.len()),

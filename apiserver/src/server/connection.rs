@@ -94,9 +94,12 @@ pub(super) async fn serve(
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     let mut identity = ClientIdentity::new(chain, UnixTime::now(), tls, server.handle.server().revocations.subscribe());
     let client = identity.verify();
-    let (calls, leaving) = (RequestExecutor::default(), shutdown.child_token());
+    let calls = RequestExecutor::default();
+    let leaving = shutdown.child_token();
     let session = Session { server, client, address, calls, leaving, is_withdrawn: Arc::default() };
-    let (client, leaving, is_withdrawn) = (session.client.clone(), session.leaving.clone(), Arc::clone(&session.is_withdrawn));
+    let client = session.client.clone();
+    let leaving = session.leaving.clone();
+    let is_withdrawn = Arc::clone(&session.is_withdrawn);
     let stream = Interruptible::new(stream, async move {
         identity.changed(client).await;
         is_withdrawn.store(true, Ordering::Relaxed);
@@ -121,7 +124,8 @@ struct Session {
 /// Serves HTTP until the connection closes, is shut down, or has no request for `idle_timeout`.
 async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, conversation: Session, idle_timeout: Duration) {
     let conversation = Arc::new(conversation);
-    let (calls, leaving) = (conversation.calls.clone(), conversation.leaving.clone());
+    let calls = conversation.calls.clone();
+    let leaving = conversation.leaving.clone();
     let service = service_fn(move |request| {
         let (conversation, turn) = (Arc::clone(&conversation), conversation.calls.begin());
         // Boxed because hyper moves the future several times.
@@ -173,7 +177,8 @@ impl Session {
         if chance > 0.0 && request.version() == http::Version::HTTP_2 && rand::random_bool(chance) {
             self.leaving.cancel();
         }
-        let (is_head, id) = (request.method() == Method::HEAD, audit::identify(request.headers_mut()));
+        let is_head = request.method() == Method::HEAD;
+        let id = audit::identify(request.headers_mut());
         let origin = settings.origins.of(request.headers());
         // CORS preflight requests carry no credentials.
         let is_preflight = origin.is_some() && request.method() == Method::OPTIONS;

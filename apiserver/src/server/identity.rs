@@ -140,8 +140,10 @@ mod tests {
 
     #[tokio::test]
     async fn identity_ends_with_its_revocation_or_its_ca() {
-        let (ca, next_ca) = (Authority::new(), Authority::new());
-        let (tls, list) = (watch::Sender::new(trusting(&ca.certificate)), watch::Sender::new(Revocations::default()));
+        let ca = Authority::new();
+        let next_ca = Authority::new();
+        let tls = watch::Sender::new(trusting(&ca.certificate));
+        let list = watch::Sender::new(Revocations::default());
         let connect = |user: &str, time: UnixTime| {
             let chain = vec![CertificateDer::from_pem_slice(&ca.sign(user, &[]).certificate).unwrap()];
             ClientIdentity::new(chain, time, tls.subscribe(), list.subscribe())

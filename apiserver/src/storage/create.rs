@@ -48,7 +48,8 @@ enum CreateOutcome {
 impl Storage {
     /// Encodes an object for creation, in its served and storage versions.
     pub async fn prepare(&self, resource: &Resource, object: Value) -> Result<NewObject, Status> {
-        let (name, uid) = (meta::name(&object).to_owned(), meta::uid(&object).to_owned());
+        let name = meta::name(&object).to_owned();
+        let uid = meta::uid(&object).to_owned();
         let key = keys::object(resource, meta::namespace(&object), &name);
         let (served, stored) = self.both_bytes(resource, object).await?;
         Ok(NewObject { key, name, uid, served, stored })
@@ -126,7 +127,8 @@ impl Storage {
                     Err(_) => tokio::time::sleep(PAUSE.mul_f64(rand::random_range(0.5..1.5))).await,
                 }
             };
-            let (key_bytes, start_revision) = (Bytes::copy_from_slice(key.as_bytes()), before + 1);
+            let key_bytes = Bytes::copy_from_slice(key.as_bytes());
+            let start_revision = before + 1;
             let request = pb::WatchCreateRequest { key: key_bytes, start_revision, progress_notify: true, ..Default::default() };
             let mut reached = before;
             let mut history = self.kv.watch(request).await.ok()?;

@@ -197,7 +197,8 @@ mod tests {
 
     #[tokio::test]
     async fn each_deletion_revokes_the_certificates_and_fails_an_admitted_registration() {
-        let (handle, mut cutoff) = (testing::server().await, Timestamp::UNIX_EPOCH);
+        let handle = testing::server().await;
+        let mut cutoff = Timestamp::UNIX_EPOCH;
         let storage = &handle.server().storage;
         for _ in 0..2 {
             join(&handle, "agent").await;

@@ -130,7 +130,8 @@ mod tests {
     #[tokio::test]
     async fn claim_fails_if_a_key_was_created_after_the_range_read() {
         let handle = testing::server().await;
-        let (storage, resource) = (&handle.server().storage, registry::of(&CONFIG_MAPS).unwrap());
+        let storage = &handle.server().storage;
+        let resource = registry::of(&CONFIG_MAPS).unwrap();
         let create = async |name: &str, revision: i64| {
             let object = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"namespace": "default", "name": name}});
             let claim = |number: usize| Claim { key: format!("/registry/seats/{number}"), ..Claim::default() };

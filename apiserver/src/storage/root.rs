@@ -145,7 +145,8 @@ impl Kv for Rooted {
 
     async fn watch(&self, mut request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
         self.root.send([&mut request.key, &mut request.range_end]);
-        let (root, mut answers) = (self.root.clone(), self.store.watch(request).await?);
+        let root = self.root.clone();
+        let mut answers = self.store.watch(request).await?;
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             while let Some(mut answer) = tokio::select! { answer = answers.recv() => answer, () = sender.closed() => None } {

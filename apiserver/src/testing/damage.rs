@@ -12,7 +12,8 @@ pub fn damaged(valid: &[u8], count: usize) -> Vec<Vec<u8>> {
     let copy = || {
         let mut bytes = valid.to_vec();
         for (kind, at, from, byte) in injuries.new_tree(&mut runner).unwrap().current() {
-            let (at, length) = (at.index(bytes.len() + 1), 1 + usize::from(byte) % PIECE_MAX);
+            let at = at.index(bytes.len() + 1);
+            let length = 1 + usize::from(byte) % PIECE_MAX;
             let mut rest = bytes.split_off(at);
             match (kind, rest.first().copied()) {
                 (0..=2, Some(first)) => rest[0] = first ^ (1 << (byte % 8)),

@@ -100,13 +100,15 @@ impl Extension {
         let port = listener.local_addr().unwrap().port();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (acceptor, handler) = (acceptor.clone(), handler.clone());
+                let acceptor = acceptor.clone();
+                let handler = handler.clone();
                 tokio::spawn(async move {
                     // Some tests expect the handshake to fail.
                     let Ok(stream) = acceptor.accept(stream).await else { return };
                     let shown = stream.get_ref().1.peer_certificates().and_then(|chain| certificate::user(chain.first()?));
                     let service = service_fn(move |request: Request<Incoming>| {
-                        let (handler, shown) = (handler.clone(), shown.clone());
+                        let handler = handler.clone();
+                        let shown = shown.clone();
                         async move {
                             let (mut head, body) = request.into_parts();
                             if let Some(user) = shown {

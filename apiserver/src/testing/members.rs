@@ -75,7 +75,8 @@ struct Dialer {
 
 impl Dial for Dialer {
     fn dial(&self, host: String, _port: u16) -> Dialing {
-        let (network, from) = (Arc::clone(&self.network), self.from.clone());
+        let network = Arc::clone(&self.network);
+        let from = self.from.clone();
         Box::pin(async move {
             let mut cut_off = network.cut_off.subscribe();
             let is_cut = move |cut_off: &BTreeSet<String>, host: &str| cut_off.contains(&from) || cut_off.contains(host);

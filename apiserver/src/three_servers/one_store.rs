@@ -72,7 +72,8 @@ impl Server {
         assert_eq!(answer.code, StatusCode::OK);
         let describe = |line: &str| {
             let event: Value = serde_json::from_str(line).unwrap();
-            let (event_type, object) = (event["type"].as_str().unwrap(), &event["object"]);
+            let event_type = event["type"].as_str().unwrap();
+            let object = &event["object"];
             match object["metadata"]["name"].as_str() {
                 Some(name) => format!("{event_type} {name}"),
                 None => format!("{event_type} {}", object["code"]),

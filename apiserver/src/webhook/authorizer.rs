@@ -59,7 +59,8 @@ impl CelAuthorizer {
     }
 
     fn decide(&self, request: AccessRequest) -> Result<Decision, EvalError> {
-        let (user, wanted) = (&request.0, &request.1);
+        let user = &request.0;
+        let wanted = &request.1;
         if self.others.as_ref().is_none_or(|others| others.allow_at_once(&self.authorizer, user, wanted)) {
             return Ok(self.authorizer.authorize(user, wanted));
         }

@@ -163,7 +163,8 @@ mod tests {
 
     #[test]
     fn authorizer_allows_node_to_list_pods_only_with_own_field_selector() {
-        let (pods, node) = (registry::of(&PODS).unwrap(), UserInfo::authenticated("system:node:n", ["system:nodes"]));
+        let pods = registry::of(&PODS).unwrap();
+        let node = UserInfo::authenticated("system:node:n", ["system:nodes"]);
         let request = Request::new(&node, pods, Operation::Create, "default", "p");
         let variables = variables(&Arc::default(), &request, pods, &Value::Null, &Value::Null, None);
         for (limits, expected) in [

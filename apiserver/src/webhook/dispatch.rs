@@ -180,7 +180,8 @@ impl<'a> Dispatch<'a> {
 
     /// Whether the webhook's selectors and match conditions match the request.
     async fn matches(&self, webhook: &Webhook, object: &Value, old: &Value) -> Result<bool, Status> {
-        let (hook, matched) = (webhook.hook(), webhook.matched);
+        let hook = webhook.hook();
+        let matched = webhook.matched;
         if !self.matcher.is_selected_by(hook, object, old) {
             return Ok(false);
         }
@@ -200,7 +201,8 @@ impl<'a> Dispatch<'a> {
     }
 
     async fn call(&self, webhook: &Webhook, object: &Value, old: &Value, mutating: bool) -> Result<review::Answer, Failure> {
-        let (name, effects) = (webhook.name(), webhook.hook()["sideEffects"].as_str().unwrap_or_default());
+        let name = webhook.name();
+        let effects = webhook.hook()["sideEffects"].as_str().unwrap_or_default();
         if self.request.dry_run && !matches!(effects, "None" | "NoneOnDryRun") {
             let message = format!("admission webhook {name:?} does not support dry run");
             return Err(Failure::Refused(Box::new(Status::bad_request(message))));
@@ -214,7 +216,8 @@ impl<'a> Dispatch<'a> {
         let deadline = left.unwrap_or(Duration::MAX).min(webhook.deadline());
         let storage = &self.context.storage;
         let began = Instant::now();
-        let (credential, path) = (self.credentials.of(&target), target.path_with_timeout(deadline));
+        let credential = self.credentials.of(&target);
+        let path = target.path_with_timeout(deadline);
         let answer = outbound::post_json(storage, &target, credential.as_ref(), &path, &sent_request, deadline).await;
         let phase = if mutating { Phase::Admit } else { Phase::Validate };
         let refused = !answer.as_ref().is_ok_and(|answer| answer["response"]["allowed"] == true);
@@ -266,7 +269,8 @@ impl<'a> Dispatch<'a> {
     }
 
     async fn change(&self, webhook: &Webhook, place: Place, object: &mut Value, old: &Value) -> Result<bool, Status> {
-        let (own, matched) = (self.request.resource, webhook.matched);
+        let own = self.request.resource;
+        let matched = webhook.matched;
         let seen = in_version(self.context, own, matched, object).await?;
         let old = in_version(self.context, own, matched, old).await?;
         let answer = match self.call(webhook, &seen, &old, true).await {
@@ -316,11 +320,13 @@ pub fn keep_kind(patched: &mut Value, seen: &Value) -> Result<(), Status> {
         return Ok(());
     }
     let part = |object: &Value, field: &str| object[field].as_str().unwrap_or_default().to_owned();
-    let (made, wanted) = (part(patched, "apiVersion"), part(seen, "apiVersion"));
+    let made = part(patched, "apiVersion");
+    let wanted = part(seen, "apiVersion");
     let made = made.rsplit('/').next().unwrap_or_default();
     // The upstream message names the internal type, which has a group but no version.
     let wanted = wanted.split_once('/').map_or("core", |(group, _)| group.split('.').next().unwrap_or_default());
-    let (made, wanted) = (format!("({made}.{})", part(patched, "kind")), format!("({wanted}.{})", part(seen, "kind")));
+    let made = format!("({made}.{})", part(patched, "kind"));
+    let wanted = format!("({wanted}.{})", part(seen, "kind"));
     Err(Status::failure(500, "", format!("converting {made} to {wanted}: unknown conversion")))
 }
 

@@ -191,8 +191,10 @@ mod tests {
 
     #[tokio::test]
     async fn rules_honour_match_policy_and_resource_names() {
-        let (handle, user) = (testing::server().await, UserInfo::apiserver());
-        let (new, old) = (HORIZONTAL_POD_AUTOSCALERS, HORIZONTAL_POD_AUTOSCALERS_V1);
+        let handle = testing::server().await;
+        let user = UserInfo::apiserver();
+        let new = HORIZONTAL_POD_AUTOSCALERS;
+        let old = HORIZONTAL_POD_AUTOSCALERS_V1;
         let request = Request::new(&user, registry::of(&new).unwrap(), Operation::Create, "default", "a");
         let matcher = Matcher::new(handle.server().admission.context(), &request);
         for (versions, names, policy, expected) in [
@@ -211,10 +213,12 @@ mod tests {
 
     #[tokio::test]
     async fn namespace_selector_matches_namespace_labels() {
-        let (handle, user) = (testing::server().await, UserInfo::apiserver());
+        let handle = testing::server().await;
+        let user = UserInfo::apiserver();
         handle.server().storage.catch_up().await.unwrap();
         let labels = json!({"kubernetes.io/metadata.name": "default"});
-        let (owner, labelled) = (json!({"namespaceSelector": {"matchLabels": labels}}), json!({"metadata": {"labels": labels}}));
+        let owner = json!({"namespaceSelector": {"matchLabels": labels}});
+        let labelled = json!({"metadata": {"labels": labels}});
         for (key, namespace, object, expected) in [
             (PODS, "default", &Value::Null, true),
             (PODS, "kube-system", &labelled, false),
@@ -255,7 +259,8 @@ mod tests {
     #[test]
     fn object_selector_matches_new_or_old_object() {
         let selector = json!({"matchLabels": {"a": "1"}});
-        let (with, without) = (json!({"metadata": {"labels": {"a": "1"}}}), json!({"metadata": {}}));
+        let with = json!({"metadata": {"labels": {"a": "1"}}});
+        let without = json!({"metadata": {}});
         assert!(object_matches(&selector, &without, &with) && !object_matches(&selector, &without, &Value::Null));
         assert!(object_matches(&json!({}), &without, &Value::Null));
     }

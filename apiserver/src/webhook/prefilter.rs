@@ -67,10 +67,12 @@ mod tests {
 
     #[test]
     fn results_are_cached_per_request_kind_until_rules_change() {
-        let (prefilter, user) = (Prefilter::default(), UserInfo::apiserver());
+        let prefilter = Prefilter::default();
+        let user = UserInfo::apiserver();
         let lookup = |group: &str, plural: &str| {
             let all = Arc::new(vec![Arc::new(json!([{"apiGroups": [group], "resources": [plural], "operations": ["UPDATE"]}]))]);
-            let (create, update) = (Operation::Create, Operation::Update);
+            let create = Operation::Create;
+            let update = Operation::Update;
             let kinds =
                 [(PODS, "", update), (PODS, "status", update), (PODS, "", create), (NODES, "", update), (EVENTS, "", update)];
             let ask = |(key, subresource, operation)| {

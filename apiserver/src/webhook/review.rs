@@ -129,7 +129,8 @@ fn check(uid: &str, review: &Value, response: &Value, mutating: bool) -> Result<
     if found != uid {
         return Err(format!("expected response.uid={uid:?}, got {found:?}"));
     }
-    let (version, kind) = (review["apiVersion"].as_str().unwrap_or_default(), review["kind"].as_str().unwrap_or_default());
+    let version = review["apiVersion"].as_str().unwrap_or_default();
+    let kind = review["kind"].as_str().unwrap_or_default();
     if version != "admission.k8s.io/v1" || kind != "AdmissionReview" {
         return Err(format!(
             "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got {version}, Kind={kind}"

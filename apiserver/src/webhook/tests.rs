@@ -122,7 +122,8 @@ async fn validating_webhooks_deny_and_honour_failure_policy() {
     let at = |path: &str| server.client_config(path);
     let mut stranger = at("/deny");
     stranger["caBundle"] = json!(Authority::new().bundle());
-    let (ignored, quick) = (json!({ "failurePolicy": "Ignore" }), json!({ "timeoutSeconds": 1 }));
+    let ignored = json!({ "failurePolicy": "Ignore" });
+    let quick = json!({ "timeoutSeconds": 1 });
     let condition = json!([{ "name": "named", "expression": "object.metadata.name != 'spared'" }]);
     let hooks = [
         hook("deny.example.com", at("/deny"), json!({ "matchConditions": condition })),
@@ -274,7 +275,8 @@ async fn webhook_gets_no_server_assigned_fields_and_cannot_change_kind_or_namesp
 
 #[tokio::test]
 async fn kind_removed_by_webhook_is_restored() {
-    let (handle, server) = (testing::server().await, Extension::start(&["localhost"], None, webhook).await);
+    let handle = testing::server().await;
+    let server = Extension::start(&["localhost"], None, webhook).await;
     let hooks = [hook("seen.example.com", server.client_config("/seen"), json!({}))];
     configure(&handle, "MutatingWebhookConfiguration", &hooks).await;
     let (code, made) = ask(&handle, Method::POST, MAPS, &map("a", json!({ "hook": "seen", "do": "lose" }))).await;
@@ -370,7 +372,8 @@ async fn conversion_webhook_converts_between_versions() {
     let (_, found) = ask(&handle, Method::GET, &format!("{}/a", path("v2")), &Value::Null).await;
     assert_eq!((&found["spec"], &found["apiVersion"]), (&json!({ "address": "h" }), &json!("example.com/v2")));
     let stored = ask(&handle, Method::GET, &format!("{}/a", path("v1")), &Value::Null).await;
-    let (change, dry) = (json!({ "spec": { "address": "j" } }), format!("{}/a?dryRun=All", path("v2")));
+    let change = json!({ "spec": { "address": "j" } });
+    let dry = format!("{}/a?dryRun=All", path("v2"));
     let (code, shown) = ask(&handle, Method::PATCH, &dry, &change).await;
     assert_eq!((code, &shown["spec"]["address"]), (200, &json!("j")), "{shown}");
     assert_eq!(ask(&handle, Method::GET, &format!("{}/a", path("v1")), &Value::Null).await, stored, "a dry run stores nothing");
@@ -400,7 +403,8 @@ async fn conversion_webhook_converts_between_versions() {
 
 #[tokio::test]
 async fn webhook_timeout_is_capped_by_request_deadline() {
-    let (handle, server) = (testing::server().await, Extension::start(&["localhost"], None, webhook).await);
+    let handle = testing::server().await;
+    let server = Extension::start(&["localhost"], None, webhook).await;
     configure(&handle, "ValidatingWebhookConfiguration", &[hook("hurry.example.com", server.client_config("/hurry"), json!({}))])
         .await;
     for (parameter, expected) in [("", 400), ("?timeout=9s", 201)] {

@@ -38,7 +38,8 @@ pub fn overlaps(events: &[Event]) -> Vec<String> {
     let claims: Vec<Claim> = events.iter().filter(|event| event.change != "ERROR").map(|event| claim(&event.object)).collect();
     let mut findings = Vec::new();
     for pair in claims.windows(2) {
-        let (before, after) = (&pair[0], &pair[1]);
+        let before = &pair[0];
+        let after = &pair[1];
         let changed = before.holder != after.holder && !before.holder.is_empty() && !after.holder.is_empty();
         let ended = before.renewed + before.seconds;
         if changed && after.renewed < ended {

@@ -78,7 +78,8 @@ struct Load {
 
 /// Runs a scenario on a healthy cluster. `disks` holds the servers' fault-injecting disks, if any.
 pub fn run(runtime: &Handle, cluster: &Cluster, disks: &[(String, Disk)], scenario: &Scenario, seed: u64) -> Result<Outcome> {
-    let (api, outcome) = (Api::new(cluster)?, Outcome::default());
+    let api = Api::new(cluster)?;
+    let outcome = Outcome::default();
     let mut run = Run { runtime: runtime.clone(), api, cluster, scenario, clock: Clock::start(), outcome };
     run.note(&format!("scenario {}, SEED={seed}", scenario.name));
     let before = run.steady()?;
@@ -205,7 +206,8 @@ impl Run<'_> {
 
     fn step(&mut self, disks: &[(String, Disk)], step: &Step, load: &Load, disturbances: &mut Vec<Disturbance>) -> Result<()> {
         std::thread::sleep(step.calm);
-        let (began, failed) = (self.clock.now(), failures(load));
+        let began = self.clock.now();
+        let failed = failures(load);
         let place = if step.node.is_empty() { "the cluster" } else { &step.node };
         self.note(&format!("{place}: {}", step.fault));
         inject(self.cluster, disks, step)?;
@@ -233,7 +235,8 @@ impl Run<'_> {
         let versions: BTreeMap<String, u64> = items().map(|item| (name(item), version(item))).collect();
         let number = |item: &Value| item["data"]["number"].as_str()?.parse().ok();
         let numbers: BTreeMap<String, u64> = items().filter_map(|item| Some((name(item), number(item)?))).collect();
-        let (created, updated) = (load.writers.created.all(), load.writers.updated.all());
+        let created = load.writers.created.all();
+        let updated = load.writers.updated.all();
         self.find(acknowledged::lost(&created, &versions));
         self.find(acknowledged::gone_back(&updated, &numbers));
         let ours: BTreeMap<String, u64> = versions.into_iter().filter(|(name, _)| name != "kube-root-ca.crt").collect();

@@ -92,7 +92,8 @@ impl Client {
         loop {
             self.pause(50..500).await;
             let Ok(bound) = Key::try_from(u64::from(FIRST_KEY) + self.records.grants.add()) else { return };
-            let (id, renewed_ms) = (i64::from(bound), self.records.trace.now_ms());
+            let id = i64::from(bound);
+            let renewed_ms = self.records.trace.now_ms();
             let Ok(granted) = self.wait_for(leases.lease_grant(pb::LeaseGrantRequest { id, ttl: 2 })).await else { continue };
             let ttl_ms = u64::try_from(granted.get_ref().ttl).unwrap_or(0) * 1000;
             self.records.leases.lock().insert(bound, Lease { ttl_ms, renewed_ms, revoked: false });
@@ -134,7 +135,8 @@ impl Client {
                 self.compact(revision).await;
                 continue;
             }
-            let (key, range_end) = ("key/".into(), "key0".into());
+            let key = "key/".into();
+            let range_end = "key0".into();
             let request = pb::RangeRequest { key, range_end, revision, serializable: true, ..Default::default() };
             let found = match self.wait_for(kv.range(request)).await {
                 Ok(answer) => Some(

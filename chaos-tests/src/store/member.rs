@@ -32,13 +32,15 @@ impl Member {
     /// Creates a stopped member with an empty disk. Its mount point and log file are under `root`.
     pub fn new(number: usize, binary: &Path, root: &Path, clients: &Namespace) -> Result<Self> {
         let directory = root.join(format!("member-{number}"));
-        let (disk, network) = (Disk::mount(&directory)?, Namespace::of_member(number, clients)?);
+        let disk = Disk::mount(&directory)?;
+        let network = Namespace::of_member(number, clients)?;
         Ok(Self { process: None, disk, network, number, binary: binary.to_owned(), directory })
     }
 
     /// Starts the process with the disk's current contents.
     pub fn start(&mut self) -> Result<()> {
-        let (client, peer) = (client_url(self.number), peer_url(self.number));
+        let client = client_url(self.number);
+        let peer = peer_url(self.number);
         let all: Vec<_> = (0..MEMBERS).map(|number| format!("member-{number}={}", peer_url(number))).collect();
         let log = File::options().create(true).append(true).open(self.directory.with_extension("log"))?;
         let mut command = self.network.command(&self.binary);

@@ -106,7 +106,8 @@ impl World {
         let _within = self.runtime.enter();
         let mut luck = StdRng::seed_from_u64(seed);
         let mut random = || StdRng::from_rng(&mut luck);
-        let (mut clients, mut watchers) = (JoinSet::new(), JoinSet::new());
+        let mut clients = JoinSet::new();
+        let mut watchers = JoinSet::new();
         for member in 0..MEMBERS {
             let mut client = || Client { member, channel: self.channel(member), records: self.records.clone(), random: random() };
             for _ in 0..CALLERS {

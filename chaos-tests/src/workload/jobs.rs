@@ -17,7 +17,8 @@ pub struct Jobs(JoinHandle<()>);
 /// Starts creating Jobs in a namespace.
 #[must_use]
 pub fn start(runtime: &tokio::runtime::Handle, api: &Api, namespace: &str) -> Jobs {
-    let (api, path) = (api.clone(), format!("/apis/batch/v1/namespaces/{namespace}/jobs"));
+    let api = api.clone();
+    let path = format!("/apis/batch/v1/namespaces/{namespace}/jobs");
     Jobs(runtime.spawn(async move {
         for number in 0_u64.. {
             let container = json!({"name": "main", "image": "nginx:1.21", "command": ["sh", "-c", "exit 0"]});

@@ -41,8 +41,10 @@ impl Requests {
 
     /// Sends a request to `service` from `node` every `period`.
     pub fn from_node(&mut self, cluster: &Records, clock: Clock, node: &str, service: SocketAddr, period: Duration) {
-        let (cluster, node) = (cluster.clone(), node.to_owned());
-        let (record, stop) = (self.record.clone(), Arc::clone(&self.stop));
+        let cluster = cluster.clone();
+        let node = node.to_owned();
+        let record = self.record.clone();
+        let stop = Arc::clone(&self.stop);
         self.threads.push(std::thread::spawn(move || {
             let mut entered = 0;
             while !stop.load(Ordering::Relaxed) {

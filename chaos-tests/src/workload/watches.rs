@@ -21,7 +21,10 @@ pub struct Follower {
 #[must_use]
 pub fn follow(runtime: &tokio::runtime::Handle, api: &Api, path: &str, after: u64) -> Follower {
     let events = Record::default();
-    let (api, path, log, mut after) = (api.clone(), path.to_owned(), Record::clone(&events), after);
+    let api = api.clone();
+    let path = path.to_owned();
+    let log = Record::clone(&events);
+    let mut after = after;
     let task = runtime.spawn(async move {
         loop {
             // Resume after any error. The checkers detect missed events.

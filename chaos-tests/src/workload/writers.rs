@@ -29,7 +29,8 @@ pub struct Writers {
 /// Starts writers in a namespace.
 #[must_use]
 pub fn start(runtime: &tokio::runtime::Handle, api: &Api, clock: Clock, namespace: &str, count: usize) -> Writers {
-    let (created, updated) = (Record::default(), Record::default());
+    let created = Record::default();
+    let updated = Record::default();
     let tasks = (0..count).map(|writer| {
         let work = write(
             api.clone(),

@@ -48,8 +48,10 @@ pub fn rotation(host: &Host) -> Result<()> {
     // This leaves a record that is sealed with the old CA's key.
     first.kontiki("secrets rotate-key")?;
     let encryption = fs::read(first.data("server/pki/encryption.yaml"))?;
-    let (old_backup, old_token) = (backup(first)?, token(first)?);
-    let (old_pki, spare) = (fleet.machines[REMOVED].data("server/pki"), Machine::new(host, "spare", 20)?);
+    let old_backup = backup(first)?;
+    let old_token = token(first)?;
+    let old_pki = fleet.machines[REMOVED].data("server/pki");
+    let spare = Machine::new(host, "spare", 20)?;
 
     let network = fleet.machines[AGENT].network()?;
     let rotate = || {
@@ -88,8 +90,10 @@ pub fn rotation(host: &Host) -> Result<()> {
 
     let restore =
         |backup: &Path, secret: &Path| format!("backup restore {} --secret-file {}", backup.display(), secret.display());
-    let (new_backup, old_secret) = (backup(first)?, fleet.machines[REMOVED].data("server/backup-secret"));
-    let (new_backup, old_backup) = (host.write("new.backup", new_backup)?, host.write("old.backup", old_backup)?);
+    let new_backup = backup(first)?;
+    let old_secret = fleet.machines[REMOVED].data("server/backup-secret");
+    let new_backup = host.write("new.backup", new_backup)?;
+    let old_backup = host.write("old.backup", old_backup)?;
     spare.fails(&restore(&new_backup, &old_secret), "the secret is wrong")?;
     spare.fails(&restore(&new_backup, &first.data("server/backup-secret")), "servers of this cluster are running")?;
     let kept = host.write("kept", first.shell("cat /var/lib/kontiki/server/backup-secret-until-*")?)?;

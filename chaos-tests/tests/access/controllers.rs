@@ -29,7 +29,8 @@ spec:
 
 pub fn identities(host: &Host) -> Result<()> {
     let mut server = Machine::new(host, "server", 11)?;
-    let (policy, log) = (host.write("audit-policy.yaml", POLICY)?, host.directory().join("audit.log"));
+    let policy = host.write("audit-policy.yaml", POLICY)?;
+    let log = host.directory().join("audit.log");
     let audit = format!("--audit-policy-file {} --audit-log-path {}", policy.display(), log.display());
     init(&mut server, &format!("{audit} --enable-admission-plugins OwnerReferencesPermissionEnforcement"))?;
     let kubectl = server.kubectl()?;
@@ -80,6 +81,7 @@ pub fn identities(host: &Host) -> Result<()> {
 fn successful_write(line: &str) -> Option<String> {
     let event: Value = serde_json::from_str(line).ok()?;
     let controller = event["user"]["username"].as_str()?.strip_prefix(PREFIX)?;
-    let (verb, resource) = (event["verb"].as_str()?, event["objectRef"]["resource"].as_str()?);
+    let verb = event["verb"].as_str()?;
+    let resource = event["objectRef"]["resource"].as_str()?;
     (event["responseStatus"]["code"].as_u64()? < 300).then(|| format!("{controller} {verb} {resource}"))
 }

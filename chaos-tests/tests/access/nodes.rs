@@ -14,7 +14,8 @@ use crate::{
 };
 
 pub fn expulsion(host: &Host) -> Result<()> {
-    let (mut server, mut agent) = (Machine::new(host, "server", 1)?, Machine::new(host, "agent", 2)?);
+    let mut server = Machine::new(host, "server", 1)?;
+    let mut agent = Machine::new(host, "agent", 2)?;
     import(host, &agent)?;
     agent.start(&init(&mut server, "--disable-agent --anonymous-auth=false")?.1)?;
     wait_healthy(&server, 1, 1)?;

@@ -33,7 +33,8 @@ pub fn revocation(host: &Host) -> Result<()> {
     wait("the pod is created", || admin.run(&[words(&pod), vec![IDLE]].concat()))?;
     admin.run(&words("create clusterrolebinding carol --clusterrole=cluster-admin --user=carol"))?;
     let create = |user: &str, file: &str| host.write(file, run(&format!("kubeconfig create {user}"))?);
-    let (carol, dave) = (create("carol", "carol")?, create("dave", "dave")?);
+    let carol = create("carol", "carol")?;
+    let dave = create("dave", "dave")?;
     fails(run("kubeconfig revoke carol --kubeconfig dave"), "cannot post path")?;
     fails(run("kubeconfig revoke system:kontiki:supervisor"), "own identities")?;
     fails(run("kubeconfig revoke system:node:server-1"), "member remove")?;
@@ -73,7 +74,8 @@ pub fn revocation(host: &Host) -> Result<()> {
         let key = BASE64_STANDARD.decode(Kubectl::new(&program()?, kubeconfig).run(&view)?.trim())?;
         ensure!(key.starts_with(b"-----BEGIN EC PRIVATE KEY-----"), "fabric8 cannot load the key in {}", kubeconfig.display());
     }
-    let (copy, copy_of_server) = (host.write("copy", fs::read(&own)?)?, host.write("copy-of-server", fs::read(&of_server)?)?);
+    let copy = host.write("copy", fs::read(&own)?)?;
+    let copy_of_server = host.write("copy-of-server", fs::read(&of_server)?)?;
     run("kubeconfig revoke kubernetes-admin")?;
     is_refused(&copy, &endpoints)?;
     is_refused(&copy_of_server, &endpoints)?;

@@ -66,7 +66,8 @@ pub fn pods_communicate_over_ipv4_and_ipv6(cluster: &Cluster) -> Result<()> {
     let is_answered = |family: &str, url: &str| {
         kubectl.run(&["exec", "asker", "--", "curl", "-gsf", "-m", "1", family, "-o", "/dev/null", url]).is_ok()
     };
-    let (pod, node) = (&pod[1], &node[1]);
+    let pod = &pod[1];
+    let node = &node[1];
     for url in [format!("http://[{pod}]"), format!("http://[{node}]:30080"), format!("http://[{node}]:8080"), "http://web".into()]
     {
         eventually(DEADLINE, &format!("{url} answers over IPv6"), || Ok(is_answered("-6", &url).then_some(())))?;

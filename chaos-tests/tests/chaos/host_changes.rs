@@ -20,7 +20,8 @@ const REPLACED: &str = "nodes ran another version";
 /// is replaced. The next `up` rolls out a new version, simulated by appending a byte, and keeps the data.
 pub fn cluster_survives_replacement_of_its_binary(binary: &Path, place: &Place) -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (program, newer) = (directory.path().join("kontiki"), directory.path().join("newer"));
+    let program = directory.path().join("kontiki");
+    let newer = directory.path().join("newer");
     for copy in [&program, &newer] {
         std::fs::copy(binary, copy).with_context(|| format!("copy the program to {}", copy.display()))?;
     }

@@ -82,7 +82,8 @@ pub fn lost_node_pods_are_replaced_and_cleaned_up_on_rejoin(cluster: &Cluster) -
     kubectl.run_with(&["apply", "-f", "-"], SERVED)?;
     kubectl.run(&["rollout", "status", "deployment/spread", "--timeout=120s"])?;
     let before = pods(&kubectl)?;
-    let (lost, kept) = ("agent-2", "agent-1");
+    let lost = "agent-2";
+    let kept = "agent-1";
     ensure!(on(&before, lost).len() == 1 && on(&before, kept).len() == 1, "the pods are not spread");
     let doomed = on(&before, lost)[0].clone();
     let uid = doomed["metadata"]["uid"].as_str().context("no uid")?.to_owned();

@@ -34,7 +34,8 @@ impl<'a> Explicit<'a> {
     pub fn new(host: &'a Host, kubelet_configuration: &str) -> Result<Self> {
         let servers = [Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?, Machine::new(host, "s3", 3)?];
         let agent = Machine::new(host, "agent", 4)?;
-        let (ca, store_ca) = (authority(host, "ca")?, authority(host, "store-ca")?);
+        let ca = authority(host, "ca")?;
+        let store_ca = authority(host, "store-ca")?;
         leaf(host, &ca, "admin", ("admin", "system:masters"), &[])?;
         leaf(host, &ca, "agent", ("system:node:agent", "system:nodes"), &[&agent.address])?;
         for server in &servers {
@@ -60,7 +61,8 @@ impl<'a> Explicit<'a> {
 
     /// The arguments of a server.
     pub fn server_line(&self, index: usize) -> String {
-        let (files, Machine { name, address, .. }) = (self.host.directory().display(), &self.servers[index]);
+        let files = self.host.directory().display();
+        let Machine { name, address, .. } = &self.servers[index];
         let members = self.servers.each_ref().map(|server| format!("{}=https://{}:2380", server.name, server.address)).join(",");
         format!(
             "server --name {name} --advertise-address {address} --data-dir /var/lib/kontiki/store --initial-cluster {members}
@@ -78,7 +80,8 @@ impl<'a> Explicit<'a> {
     }
 
     pub fn start_agent(&mut self) -> Result<()> {
-        let (files, servers) = (self.host.directory().display(), self.servers.each_ref().map(Machine::url).join(","));
+        let files = self.host.directory().display();
+        let servers = self.servers.each_ref().map(Machine::url).join(",");
         let line = format!(
             "agent --node-name agent --node-ip {} --servers {servers} --data-dir /var/lib/kontiki/agent --ca-file {files}/ca.crt
              --cert-file {files}/agent.crt --key-file {files}/agent.key --kubelet-config {files}/kubelet.yaml",
@@ -110,14 +113,16 @@ fn parameters(common_name: &str) -> CertificateParams {
 }
 
 fn authority(host: &Host, name: &str) -> Result<Issuer<'static, KeyPair>> {
-    let (key, mut parameters) = (KeyPair::generate()?, parameters(name));
+    let key = KeyPair::generate()?;
+    let mut parameters = parameters(name);
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     host.write(&format!("{name}.crt"), parameters.self_signed(&key)?.pem())?;
     Ok(Issuer::new(parameters, key))
 }
 
 fn leaf(host: &Host, ca: &Issuer<'_, KeyPair>, file: &str, (user, group): (&str, &str), addresses: &[&str]) -> Result<()> {
-    let (key, mut parameters) = (KeyPair::generate()?, parameters(user));
+    let key = KeyPair::generate()?;
+    let mut parameters = parameters(user);
     parameters.distinguished_name.push(DnType::OrganizationName, group);
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
     for address in addresses {

@@ -56,8 +56,8 @@ fn run(kubectl: &Kubectl, arguments: &[&str]) -> Result<String> {
 }
 
 fn object(kind: &str, name: &str, owner: Option<&str>) -> String {
-    let (version, owner_version) =
-        (if kind == "Widget" { "extensions.example.com/v1" } else { "v1" }, "extensions.example.com/v1");
+    let version = if kind == "Widget" { "extensions.example.com/v1" } else { "v1" };
+    let owner_version = "extensions.example.com/v1";
     let owner = owner.map(|uid| format!(r#", "ownerReferences": [{{"apiVersion": "{owner_version}", "kind": "Widget", "name": "owner", "uid": "{uid}", "blockOwnerDeletion": true}}]"#));
     format!(
         r#"{{"apiVersion": "{version}", "kind": "{kind}", "metadata": {{"name": "{name}", "namespace": "extensions"{}}}}}"#,

@@ -195,7 +195,8 @@ fn check_exclusive_cpu(kubectl: &Kubectl) -> Result<()> {
     let all = cpus("shares")?;
     apply(kubectl, &[alone])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/alone", "--timeout=120s"])?;
-    let (own, left) = (cpus("alone")?, cpus("shares")?);
+    let own = cpus("alone")?;
+    let left = cpus("shares")?;
     ensure!(
         own.parse::<u32>().is_ok() && left != all && !left.split([',', '-']).any(|cpu| cpu == own),
         "exclusive CPU: {own}, all CPUs: {all}, shared CPUs: {left}"
@@ -316,7 +317,8 @@ pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
 pub fn static_pods_run_and_have_mirror_pods(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let file = fixture.cluster.node(NODE).join("etc/manifests/fixed.yaml");
-    let (name, always) = (format!("fixed-{NODE}"), json!({"restartPolicy": "Always"}));
+    let name = format!("fixed-{NODE}");
+    let always = json!({"restartPolicy": "Always"});
     let write = |says: &str| {
         let text = pod("fixed", &format!("echo {says}; sleep 100000"), &always).to_string();
         // Replace the file atomically.

@@ -16,7 +16,8 @@ const MAP: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}, data: 
 
 fn member(files: &Path, directory: &Path, ports: &[u16], number: usize) -> Result<Running> {
     let url = |port: u16| format!("http://127.0.0.1:{port}");
-    let (client, peer) = (url(ports[number]), url(ports[number] + 10));
+    let client = url(ports[number]);
+    let peer = url(ports[number] + 10);
     let all = ports.iter().enumerate().map(|(number, port)| format!("m{number}={}", url(port + 10)));
     let mut command = Command::new(files.join("tools/usr/bin/etcd"));
     command.arg("--data-dir").arg(directory.join(format!("m{number}"))).args(["--name", &format!("m{number}")]);
@@ -43,7 +44,8 @@ pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
     command.arg(format!("--etcd-servers={urls}")).arg(format!("--secure-port={port}"));
     command.arg("--service-account-issuer=https://kubernetes.default.svc.cluster.local");
     command.arg("--etcd-prefix=/tenant");
-    let (certificate, tokens) = (certificates.join("apiserver.crt"), directory.path().join("tokens.csv"));
+    let certificate = certificates.join("apiserver.crt");
+    let tokens = directory.path().join("tokens.csv");
     std::fs::write(&tokens, "secret,ann,1,system:masters\n")?;
     for (flag, file) in [
         ("cert-dir", certificates),

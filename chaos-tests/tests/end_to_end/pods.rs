@@ -173,7 +173,8 @@ pub fn a_rollout_replaces_pods_within_its_limits(fixture: &Fixture) -> Result<()
     let history = kubectl.run(&["rollout", "history", "deployment/nginx"])?;
     ensure!(history.contains("2 ") && history.contains("3 "), "{history}");
     let pod = &ready(&kubectl, REPLICAS)?[0];
-    let (uid, node) = (pod["metadata"]["uid"].as_str().context("no uid")?, pod["spec"]["nodeName"].as_str().context("no node")?);
+    let uid = pod["metadata"]["uid"].as_str().context("no uid")?;
+    let node = pod["spec"]["nodeName"].as_str().context("no node")?;
     let group = format!("kontiki/{}/{node}/kubepods/pod{uid}", fixture.cluster.name);
     let read = |file: String| std::fs::read_to_string(file).ok();
     let limit = read(format!("/sys/fs/cgroup/memory/{group}/memory.limit_in_bytes"))

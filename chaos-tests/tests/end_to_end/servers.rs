@@ -57,9 +57,12 @@ pub fn killed_servers_lose_nothing(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let etcdctl = Etcdctl::new(&fixture.files, &fixture.cluster);
     let watcher = etcdctl.watch("/registry/configmaps/default/write-", &fixture.cluster.folder().join("watch.log"))?;
-    let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(BTreeMap::new())));
+    let stop = Arc::new(AtomicBool::new(false));
+    let acknowledged = Arc::new(Mutex::new(BTreeMap::new()));
     let start = |writer| {
-        let (kubectl, stop, acknowledged) = (kubectl.clone(), Arc::clone(&stop), Arc::clone(&acknowledged));
+        let kubectl = kubectl.clone();
+        let stop = Arc::clone(&stop);
+        let acknowledged = Arc::clone(&acknowledged);
         std::thread::spawn(move || write_until(&kubectl, writer, &stop, &acknowledged))
     };
     let writers: Vec<_> = (0..8).map(start).collect();
@@ -123,7 +126,8 @@ pub fn server_shuts_down_on_sigterm(fixture: &Fixture) -> Result<()> {
     let ends = || -> Result<usize> {
         Ok(std::fs::read_to_string(&log)?.lines().filter(|line| line.starts_with("server exited: Exited")).count())
     };
-    let (before, running) = (ends()?, fixture.cluster.processes(node, "server")?);
+    let before = ends()?;
+    let running = fixture.cluster.processes(node, "server")?;
     ensure!(running.len() == 1, "expected one server process on {node}, found {running:?}");
     kill(Pid::from_raw(running[0]), Signal::SIGTERM)?;
     eventually(DEADLINE, "the server ends by itself", || Ok((ends()? > before).then_some(())))?;

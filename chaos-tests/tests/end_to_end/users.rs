@@ -84,7 +84,8 @@ subjects: [{apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:node
 /// pod's ServiceAccount, or from the node's credential provider, which covers all pods.
 pub fn cached_private_image_requires_credentials(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    let (host, (user, password)) = (registry::private_host(), registry::USER);
+    let host = registry::private_host();
+    let (user, password) = registry::USER;
     let auth = BASE64_STANDARD.encode(format!("{user}:{password}"));
     let secret = format!(r#"{{"auths":{{"{host}":{{"auth":"{auth}"}}}}}}"#);
     let secret = format!("--from-literal=.dockerconfigjson={secret}");

@@ -182,7 +182,8 @@ fn exchange(mut stream: TcpStream, timeout: Duration) -> Result<String> {
 /// Sends one DNS query for a Service, without retries, and checks the number of addresses returned.
 fn resolve(service: &str, expected: u8) -> Result<()> {
     let name = [&[service.len() as u8], service.as_bytes(), b"\x07default\x03svc\x07cluster\x05local\0"].concat();
-    let (socket, mut header) = (std::net::UdpSocket::bind("0.0.0.0:0")?, [0; 12]);
+    let socket = std::net::UdpSocket::bind("0.0.0.0:0")?;
+    let mut header = [0; 12];
     socket.set_read_timeout(Some(kontiki_chaos_tests::host::DEADLINE))?;
     socket.connect("10.96.0.10:53")?;
     socket.send(&[&[0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0], &name[..], &[0, 1, 0, 1]].concat())?;

@@ -87,7 +87,8 @@ fn without_quorum(host: &Host) -> Result<()> {
         let row = members.lines().find(|row| row.contains("leader")).context("no leader")?;
         fleet.machines.iter().position(|machine| row.contains(&machine.address)).context("no such machine")
     })?;
-    let (second, last) = ((leader + 1) % 3, (leader + 2) % 3);
+    let second = (leader + 1) % 3;
+    let last = (leader + 2) % 3;
     fleet.wait_for_backends(last, WEB, &[0, 1, 2])?;
     fleet.machines[leader].power_off()?;
     fleet.wait_for_backends(last, WEB, &[second, last])?;

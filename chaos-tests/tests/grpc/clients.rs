@@ -63,7 +63,8 @@ impl<'a> Workstation<'a> {
     }
 
     fn command(&self, program: impl AsRef<Path>) -> Command {
-        let (directory, tools) = (self.host.directory(), self.tools.display());
+        let directory = self.host.directory();
+        let tools = self.tools.display();
         let mut command = Command::new(program.as_ref());
         command.current_dir(directory).env("KUBECONFIG", directory.join("kubeconfig"));
         command.env("PATH", format!("{tools}/bin:{}", env::var("PATH").unwrap_or_default()));
@@ -121,14 +122,16 @@ fn examples_and_python_tests(host: &Host) -> Result<()> {
 
     let source = fs::read_to_string(repository("clients/rust/examples/deployment.rs"))?;
     ensure!(documented("Rust", "rust")? == [source], "docs/grpc.md differs from clients/rust/examples/deployment.rs");
-    let (rust, python) = (rust_example("deployment")?, documented("Python", "python")?.concat());
+    let rust = rust_example("deployment")?;
+    let python = documented("Python", "python")?.concat();
     for example in [&[&*rust.to_string_lossy()][..], &["python3", "-c", &python]] {
         let output = workstation.run(example).context(example[0].to_owned())?;
         ensure!(output.starts_with("created\n") && output.ends_with("2 of 2 ready\ndeleted\n"), "{}: {output}", example[0]);
         ensure_deleted()?;
     }
 
-    let (image, tests) = (format!("KONTIKI_TEST_IMAGE={TINY}"), repository("clients/python/tests"));
+    let image = format!("KONTIKI_TEST_IMAGE={TINY}");
+    let tests = repository("clients/python/tests");
     workstation.run(&["env", &image, "python3", "-m", "unittest", "discover", &tests.to_string_lossy()]).map(drop)
 }
 

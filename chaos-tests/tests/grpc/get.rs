@@ -61,7 +61,8 @@ fn same_as_kubectl(host: &Host) -> Result<()> {
         eventually(Duration::from_secs(30), line, || {
             let expected = kubectl.command(&words(line)).current_dir(host.directory()).output()?;
             let actual = host.command(&words(line)).output()?;
-            let (ours, theirs) = (outcome(&actual), outcome(&expected));
+            let ours = outcome(&actual);
+            let theirs = outcome(&expected);
             let difference = ours.lines().zip(theirs.lines()).find(|(ours, theirs)| ours != theirs);
             ensure!(actual == expected, "first difference between kontiki and kubectl: {difference:#?}");
             Ok(Some(()))
@@ -72,7 +73,8 @@ fn same_as_kubectl(host: &Host) -> Result<()> {
 
 fn cluster_and_version(host: &Host) -> Result<()> {
     let kubectl = host.kubectl()?;
-    let (ours, theirs) = (host.kontiki(&["cluster-info"])?, kubectl.run(&["cluster-info"])?);
+    let ours = host.kontiki(&["cluster-info"])?;
+    let theirs = kubectl.run(&["cluster-info"])?;
     ensure!(ours.split("\n\n").next() == theirs.split("\n\n").next(), "{ours}{theirs}");
     let server: Value = serde_json::from_str(&kubectl.run(&["get", "--raw", "/version"])?)?;
     let versions: Value = serde_json::from_str(&host.kontiki(&words("version -o json"))?)?;

@@ -33,7 +33,8 @@ fn parity(host: &Host) -> Result<()> {
 }
 
 async fn table(server: &Server) -> Result<()> {
-    let (cases, mut differences) = (cases::all(), Vec::new());
+    let cases = cases::all();
+    let mut differences = Vec::new();
     for (number, encoding) in [Encoding::Json, Encoding::Value, Encoding::Protobuf].into_iter().enumerate() {
         let [rest, grpc] = ["rest", "grpc"].map(|name| Run { server, encoding, namespace: format!("{name}-{number}") });
         for run in [&rest, &grpc] {
@@ -50,7 +51,8 @@ async fn table(server: &Server) -> Result<()> {
         }
         // This audit policy does not record authentication failures.
         for (index, case) in cases.iter().enumerate().filter(|(_, case)| case.code != 401) {
-            let (expected, found) = (audited(&rest, case, index).await?, audited(&grpc, case, index).await?);
+            let expected = audited(&rest, case, index).await?;
+            let found = audited(&grpc, case, index).await?;
             if expected != found {
                 differences.push(format!("audit of {encoding:?} case {index}, {case}\n  REST {expected}\n  gRPC {found}"));
             }

@@ -67,7 +67,8 @@ fn theirs(host: &Host, line: &str) -> Result<Outcome> {
 /// Checks that `kontiki` and kubectl have the same standard output and exit code. Standard error is not compared, because it
 /// varies between kubectl versions.
 fn same(host: &Host, line: &str) -> Result<Outcome> {
-    let (ours, theirs) = (ours(host, line)?, theirs(host, line)?);
+    let ours = ours(host, line)?;
+    let theirs = theirs(host, line)?;
     ensure!((ours.code, &ours.stdout) == (theirs.code, &theirs.stdout), "{line}\nkontiki: {ours:?}\nkubectl: {theirs:?}");
     Ok(ours)
 }

@@ -43,7 +43,8 @@ pub fn run(
     flags: &str,
     test: impl AsyncFnOnce(&Server, &mut Machine<'_>) -> Result<()>,
 ) -> Result<()> {
-    let (tokens, policy) = (host.write("tokens.csv", TOKENS)?, host.write("audit.yaml", AUDIT_POLICY)?);
+    let tokens = host.write("tokens.csv", TOKENS)?;
+    let policy = host.write("audit.yaml", AUDIT_POLICY)?;
     let audit_log = host.directory().join("audit.log");
     machine.start(&format!(
         "server --cluster-init --token-auth-file {} --audit-policy-file {} --audit-log-path {} {flags}",

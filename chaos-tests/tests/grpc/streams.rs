@@ -98,7 +98,8 @@ impl Session {
         input
             .try_send(pb::ExecRequest { message: Some(Input::Start(start)) })
             .map_err(|error| Status::unknown(error.to_string()))?;
-        let (mut client, requests) = (server.pods(), audited(user, id, requests));
+        let mut client = server.pods();
+        let requests = audited(user, id, requests);
         let output = if is_attach { client.attach(requests).await } else { client.exec(requests).await };
         Ok(Self { input, output: output?.into_inner(), stdout: Vec::new(), stderr: Vec::new() })
     }
@@ -274,7 +275,8 @@ async fn access(server: &Server) -> Result<()> {
         { "apiGroups": [""], "resources": ["pods", "pods/attach", "pods/portforward"], "verbs": ["get"] },
         { "apiGroups": [""], "resources": ["pods/exec"], "verbs": ["create"] },
     ]);
-    let (role, subjects) = (json!({ "kind": "Role", "name": "ann" }), json!([{ "kind": "User", "name": "ann" }]));
+    let role = json!({ "kind": "Role", "name": "ann" });
+    let subjects = json!([{ "kind": "User", "name": "ann" }]);
     let version = "admissionregistration.k8s.io/v1";
     let admission =
         |kind: &str, spec| json!({ "apiVersion": version, "kind": kind, "metadata": { "name": "no-rm" }, "spec": spec });

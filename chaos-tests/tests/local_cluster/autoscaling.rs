@@ -103,7 +103,8 @@ fn load_adds_pods_and_nodes(host: &Host) -> Result<()> {
     wait_for("evicting the pod in order to remove node", events)?;
     responses(&kubectl, "probe")?;
     ensure!(fs::read_dir(host.state().join("nodes"))?.count() == 3, "a removed node has left files");
-    let (tokens, metrics) = (host.kontiki(&["token", "list"])?, kubectl.run(&["get", "--raw", "/metrics"])?);
+    let tokens = host.kontiki(&["token", "list"])?;
+    let metrics = kubectl.run(&["get", "--raw", "/metrics"])?;
     ensure!(!tokens.contains("(used)"), "{tokens}");
     for line in ["cluster_autoscaler_scaled_up_nodes_total 3", "cluster_autoscaler_node_group_max_count{node_group=\"agents\"} 4"]
     {

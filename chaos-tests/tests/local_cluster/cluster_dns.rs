@@ -98,7 +98,8 @@ impl Cluster<'_> {
             let mut query = [0; 512];
             while let Ok((length, client)) = socket.recv_from(&mut query) {
                 // BusyBox sends a header and a question only. The record points to the question's name and has a TTL of 600 s.
-                let (header, record) = (b"\x81\x80\0\x01\0\x01\0\0\0\0", b"\xc0\x0c\0\x01\0\x01\0\0\x02\x58\0\x04");
+                let header = b"\x81\x80\0\x01\0\x01\0\0\0\0";
+                let record = b"\xc0\x0c\0\x01\0\x01\0\0\x02\x58\0\x04";
                 let _ = socket.send_to(&[&query[..2], header, &query[12..length], record, &address].concat(), client);
             }
         });

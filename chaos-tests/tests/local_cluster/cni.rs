@@ -159,7 +159,8 @@ fn a_hanging_plugin_leaks_nothing(cluster: &Cluster) -> Result<()> {
     cluster.create_pod("hanging", BRIDGED)?;
     cluster.wait_for_event("hanging", r#"plugin type="faulty" failed (add): timed out after 4s"#)?;
     let hanging = || -> Result<Vec<bool>> {
-        let (list, processes) = (fs::read_to_string(cluster.path(BRIDGED, "tmp/hanging")?)?, cluster.path(BRIDGED, "proc")?);
+        let list = fs::read_to_string(cluster.path(BRIDGED, "tmp/hanging")?)?;
+        let processes = cluster.path(BRIDGED, "proc")?;
         Ok(list.lines().map(|pid| processes.join(pid).exists()).collect())
     };
     eventually(DEADLINE, "the first plugin is killed and the next one runs", || {

@@ -169,7 +169,8 @@ fn sessions(kubectl: &Kubectl) -> Result<()> {
     let mut output = BufReader::new(forwarder.stdout.take().context("no output")?);
     let mut fetch = || {
         output.read_line(&mut String::new())?;
-        let (mut stream, mut response) = (TcpStream::connect("127.0.0.1:8080")?, String::new());
+        let mut stream = TcpStream::connect("127.0.0.1:8080")?;
+        let mut response = String::new();
         stream.set_read_timeout(Some(DEADLINE))?;
         stream.write_all(b"GET /web HTTP/1.0\r\n\r\n")?;
         stream.read_to_string(&mut response)?;
@@ -184,7 +185,8 @@ fn sessions(kubectl: &Kubectl) -> Result<()> {
 
 /// While containerd is down the agent restarts, a container exits and a pod is created. Every container is started exactly once.
 fn outage(host: &Host, kubectl: &Kubectl) -> Result<()> {
-    let (records, srv) = (records(host), host.state().join("nodes").join(NODE).join("fs/root/srv"));
+    let records = records(host);
+    let srv = host.state().join("nodes").join(NODE).join("fs/root/srv");
     let container_id = || kubectl.run(&["get", "pod", "web", "-o", "jsonpath={.status.containerStatuses[0].containerID}"]);
     let before = container_id()?;
     ensure!(before.starts_with("containerd://"), "{before}");

@@ -56,8 +56,10 @@ fn check_refusals(url: &str, launch_url: &str) -> Result<()> {
         ensure!(head.contains("content-security-policy: default-src 'none'; script-src 'self';"), "{request}: {head}");
         Ok(head)
     };
-    let (host, origin) = (&format!("Host: {address}"), &format!("Origin: http://{address}"));
-    let (get_page, get_socket) = (&format!("GET {page}"), &format!("GET /socket{}", &page[1..]));
+    let host = &format!("Host: {address}");
+    let origin = &format!("Origin: http://{address}");
+    let get_page = &format!("GET {page}");
+    let get_socket = &format!("GET /socket{}", &page[1..]);
     let upgrade =
         "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
 

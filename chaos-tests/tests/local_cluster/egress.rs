@@ -103,7 +103,8 @@ fn relays_tcp_and_udp() -> Result<()> {
 
 /// Checks that a node's datagrams do not reach the host if they target a loopback-only port or a Service address.
 fn nothing_leaks(host: &Host) -> Result<()> {
-    let (on_loopback, everywhere) = (UdpSocket::bind("127.0.0.1:7005")?, UdpSocket::bind("0.0.0.0:7006")?);
+    let on_loopback = UdpSocket::bind("127.0.0.1:7005")?;
+    let everywhere = UdpSocket::bind("0.0.0.0:7006")?;
     in_node(host, || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.send_to(b"leak", (HOST_ALIAS, 7005))?;
@@ -213,7 +214,8 @@ fn serve_dns(address: &str, last: u8) -> Result<()> {
     let respond = move |query: &[u8]| {
         let name_end = 12 + query[12..].iter().position(|byte| *byte == 0).unwrap_or_default() + 1;
         let question = &query[12..name_end + 4];
-        let (is_known, has_answer) = (QUERY[12..].starts_with(&query[12..name_end]), question == &QUERY[12..]);
+        let is_known = QUERY[12..].starts_with(&query[12..name_end]);
+        let has_answer = question == &QUERY[12..];
         let header = [0x81, if is_known { 0x80 } else { 0x83 }, 0, 1, 0, has_answer.into(), 0, 0, 0, 0];
         let answer = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4, 192, 0, 2, last];
         [&query[..2], &header, question, if has_answer { &answer } else { &[] }].concat()
@@ -226,7 +228,8 @@ fn serve(
     on_datagram: impl Fn(&[u8]) -> Vec<u8> + Send + 'static,
     on_connection: impl Fn(&mut TcpStream) -> Result<()> + Send + 'static,
 ) -> Result<()> {
-    let (listener, socket) = (TcpListener::bind(address)?, UdpSocket::bind(address)?);
+    let listener = TcpListener::bind(address)?;
+    let socket = UdpSocket::bind(address)?;
     thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| drop(on_connection(&mut stream))));
     thread::spawn(move || {
         let mut datagram = [0; 8192];

@@ -132,7 +132,8 @@ fn leader_change_halfway(host: &Host) -> Result<()> {
     const ADMISSION: &str = "admissionregistration.k8s.io/v1";
     const SCHEDULING: &str = "scheduling.k8s.io/v1alpha2";
     host.up(&["--enable-gang-scheduling"])?;
-    let (cluster, mut objects) = (Cluster(host.kubectl()?), Vec::new());
+    let cluster = Cluster(host.kubectl()?);
+    let mut objects = Vec::new();
     let policy = json!({ "gang": { "minCount": 3 } });
     objects.push(object(
         SCHEDULING,

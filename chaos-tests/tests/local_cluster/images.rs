@@ -102,7 +102,8 @@ fn archive() -> Result<Vec<u8>> {
     });
     let manifest = json!([{ "Config": "config", "RepoTags": [IMAGE], "Layers": ["base", "layer"] }]);
     let mut archive = Builder::new(Vec::new());
-    let (config, manifest) = (serde_json::to_vec(&config)?, serde_json::to_vec(&manifest)?);
+    let config = serde_json::to_vec(&config)?;
+    let manifest = serde_json::to_vec(&manifest)?;
     for (name, contents) in [("base", base), ("layer", layer), ("config", config), ("manifest.json", manifest)] {
         archive.append_data(&mut header(EntryType::Regular, 0, contents.len()), name, contents.as_slice())?;
     }

@@ -119,7 +119,8 @@ fn a_diverged_local_server_is_resynced(host: &Host) -> Result<()> {
 fn a_cluster_is_restored_from_its_keys_and_a_snapshot(host: &Host) -> Result<()> {
     host.up(&[])?;
     create_secret(host)?;
-    let (pki, kept) = (host.state().join("pki"), host.directory().join("pki"));
+    let pki = host.state().join("pki");
+    let kept = host.directory().join("pki");
     let mut save = Command::new("ip");
     save.args(["netns", "exec", &format!("kontiki-{}", host.name)]).arg(binary().context("no binary")?).current_dir(&pki);
     save.args(["snapshot", "save", "--endpoint", "https://10.89.0.11:2379"]).arg(host.directory().join("backup.db"));

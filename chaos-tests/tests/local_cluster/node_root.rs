@@ -19,7 +19,8 @@ fn on_node(host: &Host, node: &str, path: &Path, script: &str) -> Result<String>
 }
 
 fn a_node_shares_only_its_extra_mounts(host: &Host) -> Result<()> {
-    let (name, root) = (&host.name, Path::new("/"));
+    let name = &host.name;
+    let root = Path::new("/");
     let private = host.write("private", "")?;
     let shared = host.write("shared/note", "from the host")?.with_file_name("");
     let later = host.write("shared/later/.keep", "")?.with_file_name("");

@@ -88,7 +88,8 @@ impl Registry {
         let TinyImage { config, layer } = &self.image;
         let descriptor =
             |blob: &[u8], kind: &str| json!({ "mediaType": format!("{OCI}.{kind}"), "digest": digest(blob), "size": blob.len() });
-        let (config_descriptor, layers) = (descriptor(config, "config.v1+json"), [descriptor(layer, "layer.v1.tar")]);
+        let config_descriptor = descriptor(config, "config.v1+json");
+        let layers = [descriptor(layer, "layer.v1.tar")];
         let manifest = json!({ "schemaVersion": 2, "config": config_descriptor, "layers": layers }).to_string();
         let body = match path.strip_prefix(&format!("/v2/{}/", self.repository)) {
             Some(name) if name.starts_with("manifests/") => Some(manifest.as_bytes()),

@@ -78,7 +78,9 @@ fn ingress(namespace: &str, service: &str) -> Value {
 }
 
 fn ingresses(host: &Host) -> Result<()> {
-    let (url, mut web, mut newer) = ("http://web.localhost/a/", ingress("default", "one"), ingress("other", "two"));
+    let url = "http://web.localhost/a/";
+    let mut web = ingress("default", "one");
+    let mut newer = ingress("other", "two");
     web["spec"]["tls"] = json!([{ "secretName": "tls" }]);
     apply(host, std::slice::from_ref(&web))?;
     shows(host, "ingress web", "{.status.loadBalancer.ingress[0].hostname}", "localhost")?;
@@ -154,7 +156,8 @@ fn gateways(host: &Host) -> Result<()> {
     shows(host, "gateway api", "{.status.conditions[*].status},{.status.listeners[0].attachedRoutes}", "True True,1")?;
     shows(host, "httproute api", "{.status.parents[0].conditions[*].reason}", "Accepted RefNotPermitted")?;
 
-    let (url, from) = ("https://api.localhost:8443/", json!({ "group": GROUP, "kind": "HTTPRoute", "namespace": "default" }));
+    let url = "https://api.localhost:8443/";
+    let from = json!({ "group": GROUP, "kind": "HTTPRoute", "namespace": "default" });
     create("ReferenceGrant", "other", json!({ "from": [from], "to": [{ "group": "", "kind": "Service" }] }))?;
     responds(host, url, "two / x")?;
     run(host, "delete referencegrant api -n other")?;

@@ -28,7 +28,8 @@ fn commands_print_the_documented_output(host: &Host) -> Result<()> {
 }
 
 fn shell(host: &Host, line: &str) -> Result<String> {
-    let (kontiki, mut shell) = (host.command(&[]), Command::new("timeout"));
+    let kontiki = host.command(&[]);
+    let mut shell = Command::new("timeout");
     shell.args(["180", "sh", "-c", &format!("exec 2>&1; kontiki() {{ \"$0\" \"$@\"; }}; {line}")]).arg(kontiki.get_program());
     for (name, value) in kontiki.get_envs() {
         match value {

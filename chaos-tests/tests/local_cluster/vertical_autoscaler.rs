@@ -133,7 +133,8 @@ fn cpu(kubectl: &Kubectl, namespace: &str) -> Result<String> {
 /// Submits a pod of the namespace's ReplicaSet as a dry run.
 fn new_pod(kubectl: &Kubectl, namespace: &str) -> Result<Value> {
     let set = kubectl.get(&["replicasets", "-n", namespace])?["items"][0].take();
-    let (name, uid) = (&set["metadata"]["name"], &set["metadata"]["uid"]);
+    let name = &set["metadata"]["name"];
+    let uid = &set["metadata"]["uid"];
     let mut pod = object("v1", "Pod", namespace, &set["spec"]["template"]["spec"]);
     pod["metadata"]["ownerReferences"] =
         json!([{ "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": name, "uid": uid, "controller": true }]);
@@ -251,7 +252,8 @@ fn history_survives_a_new_leader(host: &Host, kubectl: &Kubectl) -> Result<()> {
         ensure!(checkpoint()?["lastUpdateTime"] != before["lastUpdateTime"]);
         Ok(())
     })?;
-    let (after, status) = (checkpoint()?, kubectl.get(&["vpa", "app", "-n", "killed"])?["status"].take());
+    let after = checkpoint()?;
+    let status = kubectl.get(&["vpa", "app", "-n", "killed"])?["status"].take();
     let buckets = before["memoryHistogram"]["bucketWeights"].as_object().context("no memory peaks")?;
     ensure!(buckets.keys().all(|bucket| after["memoryHistogram"]["bucketWeights"][bucket].is_number()), "{before} {after}");
     ensure!(mebibytes(&status["recommendation"]["containerRecommendations"][0]["target"]["memory"]) >= 132, "{status}");

@@ -89,7 +89,8 @@ fn wait_until_no_node(kubectl: &Kubectl) -> Result<()> {
 
 /// Tests the command provider with examples/autoscaling/node-groups.yaml and the script that it references.
 pub fn command(host: &Host) -> Result<()> {
-    let (mut server, mut agent) = (Machine::new(host, "server", 1)?, Machine::new(host, "agent", 2)?);
+    let mut server = Machine::new(host, "server", 1)?;
+    let mut agent = Machine::new(host, "agent", 2)?;
     let other = Machine::new(host, "other", 3)?;
     for (name, script) in [("bin/ssh", SSH), ("bin/kontiki", INSTALL)] {
         fs::set_permissions(host.write(name, script)?, Permissions::from_mode(0o755))?;
@@ -113,7 +114,8 @@ pub fn command(host: &Host) -> Result<()> {
     wait_for("cluster_autoscaler_unschedulable_pods_count 1", || kubectl.run(&["get", "--raw", "/metrics"]))?;
     wait_for("node group workers: 0 Ready, 1 starting (min 0, max 2)", || status_with_failing_pod(&server))?;
     let setting = |name: &str| settings.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).context("not set");
-    let (name, token) = (setting("KONTIKI_NODE_NAME")?, setting("KONTIKI_TOKEN")?);
+    let name = setting("KONTIKI_NODE_NAME")?;
+    let token = setting("KONTIKI_TOKEN")?;
     let join = format!("agent --join {} --token {token}", server.url());
     other.fails(&join, &format!("the token is for the node {name}"))?;
     for variable in ["KONTIKI_JOIN", "KONTIKI_TOKEN", "KONTIKI_NODE_NAME", "KONTIKI_NODE_LABELS", "KONTIKI_REGISTER_WITH_TAINTS"]
@@ -151,7 +153,8 @@ pub fn command(host: &Host) -> Result<()> {
     wait_for("cluster_autoscaler_failed_scale_ups_total{reason=\"timeout\"}", || kubectl.run(&["get", "--raw", "/metrics"]))?;
     kubectl.run(&["delete", "pod", "second"])?;
     wait_for("node group workers: 0 Ready (min", || server.kontiki("status"))?;
-    let (processes, tokens) = (server.shell("cat /proc/[0-9]*/cmdline 2>/dev/null || true")?, server.kontiki("token list")?);
+    let processes = server.shell("cat /proc/[0-9]*/cmdline 2>/dev/null || true")?;
+    let tokens = server.kontiki("token list")?;
     ensure!(!processes.contains("4321\0") && !tokens.contains("(one-time)"), "{processes}\n{tokens}");
     for pool_host in ["root@worker-a.example", "root@worker-b.example"] {
         ensure!(!host.directory().join(pool_host).join(".kontiki-node").is_symlink(), "{pool_host} is still in use");
@@ -176,11 +179,14 @@ fn write_certificates(host: &Host) -> Result<()> {
 
 /// Runs autoscaler_provider.py with both versions of the protocol.
 pub fn grpc(host: &Host) -> Result<()> {
-    let (mut server, mut agent) = (Machine::new(host, "server", 1)?, Machine::new(host, "vm", 2)?);
-    let (tools, address) = (text(&Command::new(repository("tools/client-tools.sh")).output()?)?, format!("{GATEWAY}:8086"));
+    let mut server = Machine::new(host, "server", 1)?;
+    let mut agent = Machine::new(host, "vm", 2)?;
+    let tools = text(&Command::new(repository("tools/client-tools.sh")).output()?)?;
+    let address = format!("{GATEWAY}:8086");
     let calls = || Ok(fs::read_to_string(host.directory().join("calls"))?);
     let start_provider = |generation: &str, outcomes: &[&str]| {
-        let (mut command, log) = (Command::new("python3"), File::create(host.directory().join("calls"))?);
+        let mut command = Command::new("python3");
+        let log = File::create(host.directory().join("calls"))?;
         command.arg(repository("chaos-tests/tests/machines/autoscaler_provider.py")).args([generation, &address]).args(outcomes);
         Running::start(command.current_dir(host.directory()).env("PYTHONPATH", tools.trim()).stdout(log))
     };
@@ -194,10 +200,8 @@ pub fn grpc(host: &Host) -> Result<()> {
     let provider = start_provider("current", &["joins"])?;
     create_pod(&kubectl, "first", "pool", "current")?;
     wait_for("increase: joins", calls)?;
-    let (kubelet, token) = (
-        host.write("kubelet.yaml", format!("{NO_DISK_EVICTION}providerID: test://joins"))?,
-        server.kontiki("token create --one-time")?,
-    );
+    let kubelet = host.write("kubelet.yaml", format!("{NO_DISK_EVICTION}providerID: test://joins"))?;
+    let token = server.kontiki("token create --one-time")?;
     let flags = format!("--kubelet-config {} --node-labels pool=current", kubelet.display());
     agent.start(&format!("agent --join {} --token {token} {flags}", server.url()))?;
     wait_until_bound(&kubectl, "first", "vm")?;

@@ -59,8 +59,10 @@ fn has_the_secret(kubectl: &Kubectl) -> Result<()> {
 }
 
 pub fn restore_from_directory(host: &Host) -> Result<()> {
-    let (mut first, mut second) = (Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?);
-    let (mut agent, mut new) = (Machine::new(host, "agent", 3)?, Machine::new(host, "new", 4)?);
+    let mut first = Machine::new(host, "s1", 1)?;
+    let mut second = Machine::new(host, "s2", 2)?;
+    let mut agent = Machine::new(host, "agent", 3)?;
+    let mut new = Machine::new(host, "new", 4)?;
     let (join_server, join_agent) = init(&mut first, &format!("--disable-agent --control-plane-vip {VIP}"))?;
     second.shell(&format!("mkdir -p {DIRECTORY}; cd {DIRECTORY}; touch notes.txt {OTHER_CLUSTER}"))?;
     second.start(&format!("{join_server} --disable-agent --backup-interval 1s --backup-retention 1"))?;
@@ -153,7 +155,8 @@ pub fn s3(host: &Host) -> Result<()> {
     // The backup must contain this custom encryption configuration instead of the generated default, because the restored server
     // starts without the flag.
     let encryption = host.write("encryption.yaml", ENCRYPTION)?;
-    let (restored_flags, flags) = (flags.clone(), format!("{flags} --encryption-provider-config {}", encryption.display()));
+    let restored_flags = flags.clone();
+    let flags = format!("{flags} --encryption-provider-config {}", encryption.display());
 
     // The server starts although S3 rejects its credentials, and reports the failure.
     server.environment.push(("AWS_SECRET_ACCESS_KEY", "wrong".to_owned()));

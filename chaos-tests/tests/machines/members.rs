@@ -45,7 +45,8 @@ pub fn replace_and_remove(host: &Host) -> Result<()> {
     // Copy the kubeconfig, because the test wipes a server's disk. It points at the VIP.
     let kubeconfig = host.write("kubeconfig", std::fs::read(servers[0].kubeconfig())?)?;
     ensure!(std::fs::read_to_string(kubeconfig)?.contains(VIP));
-    let (kubectl, stop) = (host.kubectl()?, AtomicBool::new(false));
+    let kubectl = host.kubectl()?;
+    let stop = AtomicBool::new(false);
     let acknowledged = thread::scope(|scope| {
         let writer = scope.spawn(|| write(&kubectl, &stop));
         let changed = change_members(&mut servers, &join, &kubectl);

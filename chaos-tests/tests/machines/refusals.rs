@@ -8,21 +8,24 @@ use super::{init, rows, wait_healthy};
 use crate::wait;
 
 pub fn refused_joins(host: &Host) -> Result<()> {
-    let (mut server, mut agent) = (Machine::new(host, "server", 1)?, Machine::new(host, "agent", 2)?);
+    let mut server = Machine::new(host, "server", 1)?;
+    let mut agent = Machine::new(host, "agent", 2)?;
     let mut newcomer = Machine::new(host, "newcomer", 3)?;
     let (join_server, join_agent) = init(&mut server, "--tls-san listed.test")?;
     agent.shell(&format!("echo {} listed.test > /etc/hosts", server.address))?;
     agent.start(&join_agent.replace(&server.address, "listed.test"))?;
     wait_healthy(&server, 1, 2)?;
     let token_of = |command: &str| command.rsplit(' ').next().unwrap_or_default().to_owned();
-    let (agent_token, url) = (token_of(&join_agent), server.url());
+    let agent_token = token_of(&join_agent);
+    let url = server.url();
     let with_token = |role: &str, token: &str| format!("{role} --join {url} --token {token}");
     let mut parts: Vec<&str> = agent_token.split('.').collect();
     let zeros = "0".repeat(64);
     parts[3] = &zeros[..32];
     let wrong_secret = parts.join(".");
     parts[1] = &zeros;
-    let (other_ca, expired) = (parts.join("."), server.kontiki("token create --ttl 1ns")?);
+    let other_ca = parts.join(".");
+    let expired = server.kontiki("token create --ttl 1ns")?;
     let deleted = server.kontiki("token create")?;
     server.kontiki(&format!("token delete {deleted}"))?;
     let listed = server.kontiki("token list")?;

@@ -97,7 +97,8 @@ fn server_and_backup(host: &Host, version: &str, check: impl Fn(&Machine<'_>) ->
 }
 
 fn check_flags(host: &Host, release: &Path) -> Result<()> {
-    let (flags, mut help) = (fs::read_to_string(release.join("flags.txt"))?, BTreeMap::new());
+    let flags = fs::read_to_string(release.join("flags.txt"))?;
+    let mut help = BTreeMap::new();
     for line in flags.lines() {
         let (command, flag) = line.rsplit_once(' ').context("a line is a subcommand and a flag")?;
         if !help.contains_key(command) {
@@ -111,7 +112,9 @@ fn check_flags(host: &Host, release: &Path) -> Result<()> {
 }
 
 fn post(path: &str, request: &Value) -> Result<Value> {
-    let (mut stream, body, mut response) = (TcpStream::connect("127.0.0.1:2379")?, request.to_string(), String::new());
+    let mut stream = TcpStream::connect("127.0.0.1:2379")?;
+    let body = request.to_string();
+    let mut response = String::new();
     write!(stream, "POST /v3/{path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
     stream.read_to_string(&mut response)?;
     let (head, body) = response.split_once("\r\n\r\n").context("no response")?;

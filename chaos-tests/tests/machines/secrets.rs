@@ -68,7 +68,8 @@ pub fn rotation(host: &Host) -> Result<()> {
 
 fn status_shows_lag_and_expiry(server: &Machine<'_>) -> Result<()> {
     wait("status is complete", || {
-        let (status, certificates) = (server.kontiki("status")?, rows(server, "cert list")?);
+        let status = server.kontiki("status")?;
+        let certificates = rows(server, "cert list")?;
         let first = certificates.iter().map(|row| row[2].as_str()).min().context("no certificates")?;
         ensure!(status.contains(&format!("certificates: the first expires at {first}, on s")), "{status}");
         let lags = status.lines().filter(|line| line.contains(" 192.0.2.")).filter_map(|line| line.rsplit(' ').next());
@@ -79,7 +80,8 @@ fn status_shows_lag_and_expiry(server: &Machine<'_>) -> Result<()> {
 
 fn a_rotation_repairs_a_server_with_the_wrong_key(servers: &mut [Machine<'_>; 3], join: &str) -> Result<()> {
     let [first, broken, third] = servers;
-    let (original, (_, old_secret)) = (fs::read_to_string(first.data(FILE))?, keys(first)?.swap_remove(0));
+    let original = fs::read_to_string(first.data(FILE))?;
+    let (_, old_secret) = keys(first)?.swap_remove(0);
     fs::write(first.data(FILE), original.replace("- secrets", "- secrets\n  - configmaps"))?;
     first.fails(ROTATE, "encryption.yaml was edited")?;
     fs::write(first.data(FILE), &original)?;
@@ -126,7 +128,8 @@ fn a_rotation_repairs_a_server_with_the_wrong_key(servers: &mut [Machine<'_>; 3]
 }
 
 fn two_operators_rotate_under_writes(servers: &[Machine<'_>; 3]) -> Result<()> {
-    let (before, stop) = (key_names(&servers[0])?, AtomicBool::new(false));
+    let before = key_names(&servers[0])?;
+    let stop = AtomicBool::new(false);
     let kubectls = servers.iter().map(Machine::kubectl).collect::<Result<Vec<_>>>()?;
     // A Secret written through one server must be readable immediately through the next.
     let write = || {
@@ -150,7 +153,8 @@ fn two_operators_rotate_under_writes(servers: &[Machine<'_>; 3]) -> Result<()> {
 
 fn a_rotation_waits_for_a_server_and_for_a_damaged_secret(servers: &mut [Machine<'_>; 3], join: &str) -> Result<()> {
     let [first, second, absent] = servers;
-    let (old, impatient) = (key_names(first)?.swap_remove(0), format!("{ROTATE} --timeout 500ms"));
+    let old = key_names(first)?.swap_remove(0);
+    let impatient = format!("{ROTATE} --timeout 500ms");
     absent.stop(Signal::SIGKILL)?;
     wait("the rotation waits", || first.fails(&impatient, "the rotation waits for s3:"))?;
     second.fails(&impatient, "following the rotation that began at")?;

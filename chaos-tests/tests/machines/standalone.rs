@@ -20,7 +20,8 @@ const INSPECT: &str = "cat /opt/note; grep -q svc /etc/resolv.conf
 
 pub fn scheduler_and_controllers(host: &Host) -> Result<()> {
     let mut server = Machine::new(host, "server", 11)?;
-    let (mut controllers, mut scheduler) = (Machine::new(host, "controllers", 12)?, Machine::new(host, "scheduler", 13)?);
+    let mut controllers = Machine::new(host, "controllers", 12)?;
+    let mut scheduler = Machine::new(host, "scheduler", 13)?;
     server.shell(PREPARE)?;
     server.fails("server --cluster-init --disable-controllers --node-eviction-rate 1", "give it to `kontiki controllers`")?;
     server.fails("server --cluster-init --process-hidden-paths /srv", "requires --enable-process-runtime")?;
@@ -75,8 +76,8 @@ fn endpoints(kubectl: &Kubectl, controllers: &Machine<'_>, scheduler: &Machine<'
         ensure!(output.contains(expected), "{server}{path}: {output}");
         Ok(())
     };
-    let (controllers, scheduler) =
-        (format!("https://{}:10257", controllers.address), format!("https://{}:10259", scheduler.address));
+    let controllers = format!("https://{}:10257", controllers.address);
+    let scheduler = format!("https://{}:10259", scheduler.address);
     let token = format!("--token={}", kubectl.run(&["create", "token", "default"])?.trim());
     for server in [&controllers, &scheduler] {
         expect(server, "/readyz", "--token=wrong", "ok")?;

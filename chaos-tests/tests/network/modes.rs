@@ -43,7 +43,8 @@ fn switch(host: &Host) -> Result<()> {
     pair.check_traffic()?;
 
     on_router("nft flush ruleset bridge")?;
-    let (mut late, token) = (Machine::new(host, "late", 3)?, run(host, "token create --role server")?);
+    let mut late = Machine::new(host, "late", 3)?;
+    let token = run(host, "token create --role server")?;
     late.start(&format!("server --join {} --token {token} --disable-agent --pod-network direct", pair.server.url()))?;
     pair.wait_for_problem("server late: its --pod-network is direct, but the cluster's is vxlan")
 }

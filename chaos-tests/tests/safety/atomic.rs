@@ -31,7 +31,8 @@ impl Stuck {
     pub fn start(host: &Host, flags: &str, objects: &[Value]) -> Result<Self> {
         let spec = json!({ "nodeSelector": { "no": "node" }, "containers": [{ "name": "main", "image": "absent" }] });
         let file = manifest(host, &[objects, &[object("v1", "Pod", "stuck", json!({ "spec": spec }))]].concat())?;
-        let (mut command, log) = (host.command(&["apply", "--atomic", "-f", &file]), host.directory().join("atomic.log"));
+        let mut command = host.command(&["apply", "--atomic", "-f", &file]);
+        let log = host.directory().join("atomic.log");
         let process = Running::start(command.args(flags.split_whitespace()).stdout(Stdio::null()).stderr(File::create(&log)?))?;
         wait("the apply waits", || contains(&fs::read_to_string(&log)?, "pod/stuck: pending"))?;
         Ok(Self { process, log })
@@ -72,7 +73,9 @@ fn older_claims_and_volumes_keep_their_data(host: &Host) -> Result<()> {
     has_data(host, "db-1")?;
 
     // A new claim binds a pre-existing volume, both in the interrupted apply and in the retry.
-    let (kubectl, name, mut adopter) = (host.kubectl()?, volume(host)?, claim("data-db-0"));
+    let kubectl = host.kubectl()?;
+    let name = volume(host)?;
+    let mut adopter = claim("data-db-0");
     kubectl.run(&["patch", "pv", &name, "-p", r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#])?;
     run(host, "delete statefulset/db pvc/data-db-0")?;
     kubectl.run(&["patch", "pv", &name, "-p", r#"{"spec":{"claimRef":null}}"#])?;

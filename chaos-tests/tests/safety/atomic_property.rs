@@ -104,7 +104,8 @@ impl Trial<'_> {
         let rights =
             [Rights::Admin, Rights::Admin, Rights::Edit, Rights::Blind, Rights::NoDelete][self.random.random_range(0..5)];
         let earlier = self.create_earlier(method)?;
-        let (flags, mut objects) = (format!("{method} --kubeconfig {rights:?} -n {}", self.namespace), application("2"));
+        let flags = format!("{method} --kubeconfig {rights:?} -n {}", self.namespace);
+        let mut objects = application("2");
         let (report, foreign) = if self.random.random_ratio(1, 3) {
             let invalid = object("v1", "LimitRange", "Invalid", json!({}));
             objects.insert(self.random.random_range(1..=objects.len()), invalid);
@@ -139,7 +140,8 @@ impl Trial<'_> {
     /// Acts as a second writer that labels some objects and creates dependents of others. Returns each written object's name and
     /// the label that was set to `hotfix`.
     fn interfere(&mut self) -> Result<Vec<(String, &'static str)>> {
-        let (state, mut written) = (self.state()?, Vec::new());
+        let state = self.state()?;
+        let mut written = Vec::new();
         for name in application("2").iter().map(key) {
             match self.random.random_range(0..8) {
                 choice @ 0..2 => {
@@ -156,7 +158,8 @@ impl Trial<'_> {
                 }
                 // Skip Services: as documented, deleting a Service may cascade to dependents that the user cannot list.
                 2 if !name.starts_with("service/") => {
-                    let (owner, metadata) = (&state[&name], &state[&name]["metadata"]);
+                    let owner = &state[&name];
+                    let metadata = &state[&name]["metadata"];
                     let owner = json!({ "apiVersion": owner["apiVersion"], "kind": owner["kind"], "name": metadata["name"], "uid": metadata["uid"] });
                     let metadata = json!({ "labels": { "team": "hotfix" }, "ownerReferences": [owner] });
                     let dependent = object("v1", "ConfigMap", &name.replace('/', "-"), json!({ "metadata": metadata }));

@@ -53,7 +53,8 @@ fn volume_is_deleted_only_with_its_claim(host: &Host) -> Result<()> {
     }
     has_data(host, "db-0").and(has_data(host, "db-1"))?;
 
-    let (deleted, retained) = (volume(host)?, run(host, "get pvc data-db-1 -o jsonpath={.spec.volumeName}")?);
+    let deleted = volume(host)?;
+    let retained = run(host, "get pvc data-db-1 -o jsonpath={.spec.volumeName}")?;
     host.kubectl()?.run(&["patch", "pv", &retained, "-p", r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#])?;
     run(host, "delete statefulset/db pvc/data-db-0 pvc/data-db-1")?;
     run(host, &format!("delete pv {retained}"))?;
@@ -85,7 +86,8 @@ fn diff_shows_what_apply_does(host: &Host) -> Result<()> {
     host.kubectl()?.run_with(&["apply", "--validate=false", "-f", "-"], &web.to_string())?;
     let spec = |line: &str| run(host, &format!("{line} -f {reduced} -o jsonpath={{.spec}}"));
     contains(&refused(host, &format!("diff --server-side -f {reduced}"))?, "-        - name: DROPPED")?;
-    let (predicted, applied) = (spec("apply --server-side --dry-run=server")?, spec("apply --server-side")?);
+    let predicted = spec("apply --server-side --dry-run=server")?;
+    let applied = spec("apply --server-side")?;
     ensure!(predicted == applied && !applied.contains("DROPPED"), "{predicted}\n{applied}");
     Ok(())
 }

@@ -88,7 +88,8 @@ pub fn claim(name: &str) -> Value {
 
 /// A workload whose pods sleep.
 pub fn workload(kind: &str, name: &str, node_selector: &Value) -> Value {
-    let (labels, container) = (json!({ "app": name }), json!({ "name": "main", "image": TINY, "command": ["sleep", "86400"] }));
+    let labels = json!({ "app": name });
+    let container = json!({ "name": "main", "image": TINY, "command": ["sleep", "86400"] });
     let pod = json!({ "terminationGracePeriodSeconds": 1, "nodeSelector": node_selector, "containers": [container] });
     let template = json!({ "metadata": { "labels": labels }, "spec": pod });
     object(

@@ -28,7 +28,8 @@ fn holds_vip(server: &Machine<'_>) -> Result<bool> {
 }
 
 fn volume_survives(host: &Host) -> Result<()> {
-    let (mut first, mut second) = (Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?);
+    let mut first = Machine::new(host, "s1", 1)?;
+    let mut second = Machine::new(host, "s2", 2)?;
     let join = init(&mut first, "--disable-agent")?.0;
     second.start(&join)?;
     wait_healthy(&first, 2, 1)?;
@@ -73,10 +74,12 @@ fn volume_survives(host: &Host) -> Result<()> {
 }
 
 fn former_servers(host: &Host) -> Result<()> {
-    let (mut survivor, mut agent) = (Machine::new(host, "s1", 1)?, Machine::new(host, "agent", 4)?);
+    let mut survivor = Machine::new(host, "s1", 1)?;
+    let mut agent = Machine::new(host, "agent", 4)?;
     let mut formers = [Machine::new(host, "s2", 2)?, Machine::new(host, "s3", 3)?];
     let (join, join_agent) = init(&mut survivor, WITH_VIP)?;
-    let (join, restart) = (join + " --disable-agent", "server --cluster-init --disable-agent");
+    let join = join + " --disable-agent";
+    let restart = "server --cluster-init --disable-agent";
     formers.iter_mut().try_for_each(|server| server.start(&join))?;
     agent.start(&join_agent)?;
     wait_healthy(&survivor, 3, 1)?;
@@ -105,7 +108,8 @@ fn former_servers(host: &Host) -> Result<()> {
 }
 
 fn foreign_vip(host: &Host) -> Result<()> {
-    let (mut owner, mut other) = (Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?);
+    let mut owner = Machine::new(host, "s1", 1)?;
+    let mut other = Machine::new(host, "s2", 2)?;
     init(&mut owner, WITH_VIP)?;
     wait_healthy(&owner, 1, 0)?;
     let with_vip = format!("server --cluster-init {WITH_VIP}");
@@ -120,7 +124,8 @@ fn foreign_vip(host: &Host) -> Result<()> {
 }
 
 fn undecryptable_leader(host: &Host) -> Result<()> {
-    let (mut broken, mut intact) = (Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?);
+    let mut broken = Machine::new(host, "s1", 1)?;
+    let mut intact = Machine::new(host, "s2", 2)?;
     let join = init(&mut broken, WITH_VIP)?.0;
     // The long election timeout ensures that the `broken` server wins the election after it restarts.
     intact.start(&format!("{join} --disable-agent --election-timeout 20000"))?;

@@ -226,8 +226,9 @@ fn check(host: &Host, row: &Row) -> Result<()> {
 
 impl<'a> Cluster<'a> {
     fn start(host: &'a Host) -> Result<Self> {
-        let (mut server, mut second, mut agent) =
-            (Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?, Machine::new(host, "agent", 3)?);
+        let mut server = Machine::new(host, "s1", 1)?;
+        let mut second = Machine::new(host, "s2", 2)?;
+        let mut agent = Machine::new(host, "agent", 3)?;
         let (join_server, join) = init(&mut server, "--disable-agent --control-plane-vip 192.0.2.100")?;
         second.start(&format!("{join_server} --disable-agent"))?;
         let disk = host.directory().join("disk");

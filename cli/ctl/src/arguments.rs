@@ -29,7 +29,8 @@ pub fn move_subcommand_first(arguments: &mut [OsString]) {
 #[must_use]
 pub fn rewrite_booleans(program: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
     // A subcommand inherits flags from its parents.
-    let (mut commands, mut rewritten) = (vec![program], Vec::<OsString>::new());
+    let mut commands = vec![program];
+    let mut rewritten = Vec::<OsString>::new();
     let mut arguments = arguments.into_iter().peekable();
     rewritten.extend(arguments.next());
     while let Some(argument) = arguments.next_if(|argument| argument != "--") {

@@ -54,7 +54,8 @@ pub fn script(shell: Shell) -> Result<Vec<u8>> {
     if shell == Shell::Bash {
         return Ok(BASH_SCRIPT.into());
     }
-    let (shells, mut script) = (Shells::builtins(), Vec::new());
+    let shells = Shells::builtins();
+    let mut script = Vec::new();
     let completer = shells.completer(&shell.to_string()).with_context(|| format!("no completion for {shell}"))?;
     completer.write_registration(VARIABLE, "kontiki", "kontiki", "kontiki", &mut script)?;
     Ok(script)

@@ -110,7 +110,8 @@ struct Rows {
 
 impl Rows {
     fn print(&mut self, events: &[Value]) -> Result<()> {
-        let (first_column, now) = (usize::from(!self.with_namespace), Timestamp::now());
+        let first_column = usize::from(!self.with_namespace);
+        let now = Timestamp::now();
         if !events.is_empty() && std::mem::take(&mut self.needs_headers) {
             self.table.row(&["NAMESPACE", "LAST SEEN", "TYPE", "REASON", "OBJECT", "MESSAGE"][first_column..]);
         }
@@ -153,7 +154,9 @@ mod tests {
 
     #[test]
     fn a_repeated_event_shows_its_count_and_both_ages() {
-        let (first, last, now) = ("2026-01-01T00:00:00Z", "2026-01-01T00:04:50Z", "2026-01-01T00:05:00Z".parse().unwrap());
+        let first = "2026-01-01T00:00:00Z";
+        let last = "2026-01-01T00:04:50Z";
+        let now = "2026-01-01T00:05:00Z".parse().unwrap();
         assert_eq!(last_seen(&json!({"firstTimestamp": first, "eventTime": null, "count": 1}), now), "5m");
         assert_eq!(last_seen(&json!({"firstTimestamp": first, "lastTimestamp": last, "count": 3}), now), "10s (x3 over 5m)");
         assert_eq!(

@@ -125,7 +125,8 @@ impl Session {
 
     /// Reads several targets concurrently. Returns the objects in target order, and one error per failed target.
     pub async fn fetch_all(&self, targets: &[Target]) -> (Vec<Object>, Vec<anyhow::Error>) {
-        let (mut objects, mut errors) = (Vec::new(), Vec::new());
+        let mut objects = Vec::new();
+        let mut errors = Vec::new();
         let mut results = stream::iter(targets).map(|target| self.fetch(target)).buffered(CONCURRENT_READS);
         while let Some(result) = results.next().await {
             match result {

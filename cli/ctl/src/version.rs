@@ -21,7 +21,8 @@ pub struct Arguments {
 
 /// Prints the client's version even if there is no kubeconfig or the server cannot be reached.
 pub async fn run(arguments: &Arguments, session: Result<Session>) -> Result<ExitCode> {
-    let (major, minor) = (env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"));
+    let major = env!("CARGO_PKG_VERSION_MAJOR");
+    let minor = env!("CARGO_PKG_VERSION_MINOR");
     let mut versions = json!({"clientVersion": {"major": major, "minor": minor, "gitVersion": VERSION}});
     let server = if arguments.client { Ok(None) } else { server_version(session).await.map(Some) };
     if let Ok(Some(server)) = &server {

@@ -53,7 +53,8 @@ pub async fn run(listener: &TcpListener, access: &Arc<Access>, cluster: &Arc<Clu
             continue;
         };
         drop(stream.set_nodelay(true));
-        let (access, cluster) = (Arc::clone(access), Arc::clone(cluster));
+        let access = Arc::clone(access);
+        let cluster = Arc::clone(cluster);
         let service = service_fn(move |request| std::future::ready(respond(request, &access, &cluster)));
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);

@@ -91,7 +91,8 @@ pub async fn serve(connection: impl AsyncRead + AsyncWrite + Unpin, cluster: Arc
         }
     };
     let read = async {
-        let (mut tasks, mut running) = (JoinSet::new(), HashMap::<u32, AbortHandle>::new());
+        let mut tasks = JoinSet::new();
+        let mut running = HashMap::<u32, AbortHandle>::new();
         while let Some(Ok(message)) = source.next().await {
             let Message::Text(text) = message else { continue };
             let Ok(Envelope { id, request }) = serde_json::from_str(text.as_str()) else { break };
@@ -101,7 +102,8 @@ pub async fn serve(connection: impl AsyncRead + AsyncWrite + Unpin, cluster: Arc
             while tasks.try_join_next().is_some() {}
             running.retain(|_, task| !task.is_finished());
             let Some(request) = request else { continue };
-            let (cluster, output) = (Arc::clone(&cluster), Output { id, queue: queue.clone() });
+            let cluster = Arc::clone(&cluster);
+            let output = Output { id, queue: queue.clone() };
             if running.len() >= REQUESTS_MAX {
                 output.finish(Err(Status::too_many_requests("too many requests in progress", 1).into())).await;
                 continue;

@@ -42,7 +42,8 @@ impl Arguments {
         let plugins = admission::plugins(&admission::Configuration::default());
         let chosen = plugins.iter().filter(|plugin| !plugin.is_mandatory());
         let known: BTreeSet<&str> = chosen.map(|plugin| plugin.name()).chain(NO_OP_PLUGINS).collect();
-        let (on, off) = (&self.enable_admission_plugins, &self.disable_admission_plugins);
+        let on = &self.enable_admission_plugins;
+        let off = &self.disable_admission_plugins;
         let mut errors = Vec::new();
         for (flag, names) in [("enable-admission-plugins", on), ("disable-admission-plugins", off)] {
             let unknown = names.iter().filter(|name| !known.contains(name.as_str()));

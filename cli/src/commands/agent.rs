@@ -79,7 +79,8 @@ fn run_once(arguments: &Arguments, flags: &FlagValues) -> Result<Exit> {
         anyhow::Ok(agent::Options { loopback_load_balancers: arguments.loopback_load_balancer_cidr, ..options })
     };
     super::runtime()?.block_on(async {
-        let (cancel, machine_stops) = (super::until_signal()?, until_sigpwr()?);
+        let cancel = super::until_signal()?;
+        let machine_stops = until_sigpwr()?;
         let Some(join) = arguments.join.read()? else {
             return agent::run(options(explicit_identity(arguments)?)?, cancel, machine_stops).await.map(|()| Exit::Stopped);
         };

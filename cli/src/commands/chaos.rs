@@ -68,7 +68,8 @@ pub fn run(command: Command) -> Result<ExitCode> {
     let cluster = arguments.name;
     let passed = if let Some(scenario) = file {
         // A dropped SSH session must not leave the fault in place.
-        let (mut hangup, stop) = (runtime.block_on(async { signal(SignalKind::hangup()) })?, cancel.clone());
+        let mut hangup = runtime.block_on(async { signal(SignalKind::hangup()) })?;
+        let stop = cancel.clone();
         runtime.spawn(async move { hangup.recv().await.inspect(|()| stop.cancel()) });
         let options = custom::Options { cluster, report_dir: arguments.report_dir };
         custom::run(&scenario, &options, &cancel)?

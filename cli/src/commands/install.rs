@@ -147,7 +147,8 @@ mod tests {
     #[test]
     fn the_given_flags_become_settings_with_absolute_paths() {
         let line = "kontiki install server --cluster-init --node-name a --tls-san b --tls-san c,d --data-dir data";
-        let (program, matches) = (Cli::command(), Cli::command().get_matches_from(line.split(' ')));
+        let program = Cli::command();
+        let matches = Cli::command().get_matches_from(line.split(' '));
         let (program, matches) = subcommand(&program, &matches).unwrap();
         let (program, matches) = subcommand(program, matches).unwrap();
         let data_dir = std::env::current_dir().unwrap().join("data").display().to_string();

@@ -417,7 +417,8 @@ mod tests {
             (99, Some(1), (Some(429), 11, 10)),
             (99, Some(20), (Some(429), 2, 20)),
         ] {
-            let (server, began) = (Arc::new(Busy { refusals, pause, calls: AtomicUsize::new(0) }), tokio::time::Instant::now());
+            let server = Arc::new(Busy { refusals, pause, calls: AtomicUsize::new(0) });
+            let began = tokio::time::Instant::now();
             let answer = Client::new(server.clone(), "test").get::<String>(PODS, "n", "p").await;
             let code = answer.err().map(|error| error.status().unwrap().code);
             assert_eq!((code, server.calls.load(Ordering::Relaxed), began.elapsed().as_secs()), wanted);

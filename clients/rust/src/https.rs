@@ -177,7 +177,8 @@ impl HttpsTransport {
     /// Returns the pool, after replacing it if the client certificate or the CAs have changed.
     fn current_pool(&self) -> Arc<Pool> {
         let mut pool = self.pool.lock();
-        let (connector, certificate) = (self.connector.now(), current_certificate(self.identity.as_ref()));
+        let connector = self.connector.now();
+        let certificate = current_certificate(self.identity.as_ref());
         let is_renewed = certificate.as_ref().map(|own| &own.cert) != pool.certificate.as_ref().map(|own| &own.cert);
         if is_renewed || !Arc::ptr_eq(&connector, &pool.connector) {
             pool.outdated.cancel();
@@ -337,7 +338,9 @@ mod tests {
         let key = KeyPair::generate().unwrap();
         let authority_certificate = authority.self_signed(&key).unwrap();
         let issuer = Issuer::new(authority, key);
-        let (first, second, server) = (signed(&issuer), signed(&issuer), signed(&issuer));
+        let first = signed(&issuer);
+        let second = signed(&issuer);
+        let server = signed(&issuer);
 
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
@@ -347,7 +350,8 @@ mod tests {
         let tls = tls.with_client_cert_verifier(clients).with_cert_resolver(Arc::new(SingleCertAndKey::from(server)));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (good, own) = (Arc::new(Mutex::new(Arc::clone(&first))), Arc::new(Mutex::new(first)));
+        let good = Arc::new(Mutex::new(Arc::clone(&first)));
+        let own = Arc::new(Mutex::new(first));
         tokio::spawn(serve(listener, TlsAcceptor::from(Arc::new(tls)), Arc::clone(&good)));
 
         let config = HttpsConfig {

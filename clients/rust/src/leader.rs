@@ -165,13 +165,15 @@ impl Candidate {
     /// Acquires or reacquires the Lease. Returns the deadline for acting, or `None` if another candidate holds it.
     async fn try_acquire(&mut self) -> Result<Option<Instant>, Error> {
         let began = Instant::now();
-        let (namespace, name) = (&self.options.namespace, &self.options.name);
+        let namespace = &self.options.namespace;
+        let name = &self.options.name;
         let (lease, transition) = match self.client.get::<Value>(LEASES, namespace, name).await {
             Err(error) if error.is_not_found() => (json!({ "metadata": { "name": name, "namespace": namespace } }), true),
             lease => {
                 let lease = lease?;
                 self.observe(&lease);
-                let (now, seen) = (Instant::now(), self.seen.as_ref());
+                let now = Instant::now();
+                let seen = self.seen.as_ref();
                 let ours = seen.is_some_and(|seen| seen.holder == self.options.identity);
                 let free = seen.is_none_or(|seen| seen.holder.is_empty() || now.duration_since(seen.at) >= seen.lasts);
                 if !ours && !free {
@@ -188,7 +190,8 @@ impl Candidate {
 
     /// Creates or updates the Lease, and records the latency since `began`.
     async fn write(&mut self, claim: Claim, began: Instant) -> Result<(), Error> {
-        let (namespace, name) = (&self.options.namespace, &self.options.name);
+        let namespace = &self.options.namespace;
+        let name = &self.options.name;
         let written: Result<Value, Error> = if claim.lease["metadata"].get("resourceVersion").is_none() {
             self.client.create(LEASES, namespace, &claim.lease).await
         } else {
@@ -233,7 +236,8 @@ impl Candidate {
 
     /// Releases the Lease, so that the next leader need not wait for it to expire.
     async fn release(&mut self) {
-        let (namespace, name) = (self.options.namespace.clone(), self.options.name.clone());
+        let namespace = self.options.namespace.clone();
+        let name = self.options.name.clone();
         let work = async {
             let mut lease: Value = self.client.get(LEASES, &namespace, &name).await?;
             if lease.pointer("/spec/holderIdentity").and_then(Value::as_str) == Some(&self.options.identity) {
@@ -307,13 +311,16 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn lease_is_renewed_while_leader_blocks_its_thread() {
-        let (client, cancel) = (Client::new(Arc::default() as Arc<OneLease>, "test"), CancellationToken::new());
+        let client = Client::new(Arc::default() as Arc<OneLease>, "test");
+        let cancel = CancellationToken::new();
         let options = LeaderOptions::new("test", "a");
         let longer = options.renew_deadline + Duration::from_secs(1);
         let leads = Arc::new(Mutex::new(None));
-        let (shared, end) = (Arc::clone(&leads), cancel.clone());
+        let shared = Arc::clone(&leads);
+        let end = cancel.clone();
         let lead = move |client: Client, leading: CancellationToken| {
-            let (shared, end) = (Arc::clone(&shared), end.clone());
+            let shared = Arc::clone(&shared);
+            let end = end.clone();
             async move {
                 // Wake the runtime's other thread so that it drives the timers, as in a busy server.
                 (0..2).for_each(|_| drop(tokio::spawn(async {})));
@@ -331,7 +338,8 @@ mod tests {
 
     /// Starts a candidate. Returns its cancellation token, its task, and a channel that receives the client of each term.
     fn campaign(api: &Arc<OneLease>) -> (CancellationToken, JoinHandle<()>, mpsc::Receiver<Client>) {
-        let (client, cancel) = (Client::new(Arc::clone(api) as Arc<dyn Transport>, "test"), CancellationToken::new());
+        let client = Client::new(Arc::clone(api) as Arc<dyn Transport>, "test");
+        let cancel = CancellationToken::new();
         let (sender, clients) = mpsc::channel(8);
         let lead = move |client: Client, leading: CancellationToken| {
             let _ = sender.try_send(client);
@@ -393,8 +401,10 @@ mod tests {
         let api = Arc::new(OneLease::default());
         let spec = json!({"holderIdentity": "b", "leaseDurationSeconds": 15});
         *api.lease.lock() = json!({"metadata": {"resourceVersion": "1"}, "spec": spec});
-        let (client, cancel) = (Client::new(api as Arc<dyn Transport>, "test"), CancellationToken::new());
-        let (began, (sender, mut leads)) = (Instant::now(), mpsc::channel(1));
+        let client = Client::new(api as Arc<dyn Transport>, "test");
+        let cancel = CancellationToken::new();
+        let began = Instant::now();
+        let (sender, mut leads) = mpsc::channel(1);
         let lead = move |_: Client, _: CancellationToken| {
             let _ = sender.try_send(());
             std::future::pending::<()>()
@@ -409,9 +419,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn former_leaders_client_sends_no_requests() {
         let api = Arc::new(OneLease::default());
-        let (client, cancel) = (Client::new(Arc::clone(&api) as Arc<dyn Transport>, "test"), CancellationToken::new());
+        let client = Client::new(Arc::clone(&api) as Arc<dyn Transport>, "test");
+        let cancel = CancellationToken::new();
         let options = LeaderOptions::new("test", "a");
-        let (began, deadline) = (Instant::now(), options.renew_deadline);
+        let began = Instant::now();
+        let deadline = options.renew_deadline;
         let (sender, mut clients) = mpsc::channel(8);
         let lead = move |client: Client, _: CancellationToken| {
             let _ = sender.try_send(client);

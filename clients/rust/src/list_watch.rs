@@ -268,7 +268,8 @@ mod tests {
     }
 
     async fn skips_undecodable(server: Arc<dyn Transport>) {
-        let (client, cancel) = (Client::new(server, "test"), CancellationToken::new());
+        let client = Client::new(server, "test");
+        let cancel = CancellationToken::new();
         let (sender, mut changes) = tokio::sync::mpsc::channel(8);
         let on_change = move |change: &crate::reflector::Change<Number>| drop(sender.try_send(change.key.name.clone()));
         let numbers = Reflector::start(client, PODS, ReflectorOptions::default(), on_change, cancel.clone());

@@ -80,7 +80,9 @@ impl QueueMetrics {
         Arc::clone(QUEUES.lock().entry(queue).or_insert_with(|| {
             // From ten nanoseconds to ten seconds.
             let seconds = || Histogram::new((-8..=1).map(|power| 10_f64.powi(power)));
-            let (adds, retries, now) = (Counter::default(), Counter::default(), Mutex::default());
+            let adds = Counter::default();
+            let retries = Counter::default();
+            let now = Mutex::default();
             Arc::new(Self { adds, retries, waits: seconds(), work: seconds(), now })
         }))
     }

@@ -332,7 +332,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
     }
 
     fn put_shared(&mut self, shared: &SharedObject) -> Result<String, serde_json::Error> {
-        let (key, object) = (ObjectKey::new(&shared.namespace, &shared.name), &shared.encoded);
+        let key = ObjectKey::new(&shared.namespace, &shared.name);
+        let object = &shared.encoded;
         let projected = {
             let cache = self.cache.read();
             let previous = cache.objects.get(&key).and_then(|entry| Some((entry.source.as_deref()?, &*entry.object)));

@@ -53,7 +53,8 @@ impl Servers {
 
     /// Replaces the address list with `other`'s. Keeps the current server if it is in the new list.
     pub fn replace(&self, other: Self) {
-        let (mut addresses, new) = (self.addresses.write(), other.addresses.into_inner());
+        let mut addresses = self.addresses.write();
+        let new = other.addresses.into_inner();
         if *addresses != new {
             let current = &addresses[self.current.load(Ordering::Relaxed) % addresses.len()];
             self.current.store(new.iter().position(|address| address == current).unwrap_or(0), Ordering::Relaxed);
@@ -63,7 +64,8 @@ impl Servers {
 
     /// Advances to the first server whose host is not dead. Returns true if there is at least one dead and one live server.
     pub fn skip(&self, is_dead: impl Fn(&str) -> bool) -> bool {
-        let (addresses, current) = (self.addresses.read(), self.current.load(Ordering::Relaxed));
+        let addresses = self.addresses.read();
+        let current = self.current.load(Ordering::Relaxed);
         let is_dead = |server: &Uri| server.host().is_some_and(&is_dead);
         let next = (current..current + addresses.len()).find(|server| !is_dead(&addresses[server % addresses.len()]));
         self.current.store(next.unwrap_or(current), Ordering::Relaxed);
@@ -76,7 +78,8 @@ impl Servers {
     where
         F: Future<Output = Result<Response<B>, Unanswered>>,
     {
-        let (method, path) = (head.method.to_string(), head.uri.path().to_owned());
+        let method = head.method.to_string();
+        let path = head.uri.path().to_owned();
         let mut server = self.current.load(Ordering::Relaxed);
         let addresses = Arc::clone(&self.addresses.read());
         let last = server + addresses.len() - 1;

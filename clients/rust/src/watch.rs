@@ -104,7 +104,8 @@ impl WatchStream {
             match self.body.frame().await {
                 None => return Ok(None),
                 Some(Err(error)) => {
-                    let (method, path) = ("GET".to_owned(), self.path.clone());
+                    let method = "GET".to_owned();
+                    let path = self.path.clone();
                     return Err(Error::Transport { method, path, message: error.to_string() });
                 }
                 Some(Ok(frame)) => {

@@ -38,7 +38,8 @@ pub async fn lead(options: Options, leading: CancellationToken) {
 }
 
 async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
-    let (client, changed) = (&options.client, Arc::new(Notify::new()));
+    let client = &options.client;
+    let changed = Arc::new(Notify::new());
     let watcher = Watcher::start(client, &changed, leading);
     let daemon_sets =
         Reflector::<DaemonSet>::start(client.clone(), DAEMON_SETS, ReflectorOptions::default(), |_| {}, leading.clone());
@@ -53,8 +54,11 @@ async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
     let mut engine = Box::new((watcher, Planner::new(options.settings)));
     loop {
         let started = Instant::now();
-        let (mut state, daemon_sets) = (stored.state.clone(), daemon_sets.list());
-        let (groups, results, running) = (executor.groups(), executor.take_results(), executor.running());
+        let mut state = stored.state.clone();
+        let daemon_sets = daemon_sets.list();
+        let groups = executor.groups();
+        let results = executor.take_results();
+        let running = executor.running();
         let are_groups_outdated = executor.are_groups_outdated;
         // Plan on a blocking thread: simulating thousands of pods must not stall a runtime worker shared with the API server.
         let planned = tokio::task::spawn_blocking(move || {
@@ -63,7 +67,8 @@ async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
             let nodes: Vec<Arc<Node>> = cluster.nodes().map(|(_, info)| Arc::clone(&info.node)).collect();
             let plan = groups.map(|groups| {
                 let groups = groups.as_ref().as_deref().map_err(String::as_str);
-                let (now, jitter) = (Timestamp::now(), rand::random_range(0.9..1.1));
+                let now = Timestamp::now();
+                let jitter = rand::random_range(0.9..1.1);
                 let input = Input {
                     groups,
                     are_groups_outdated,

@@ -130,14 +130,19 @@ impl Executor {
     }
 
     pub fn start(&mut self, action: Action) {
-        let (client, provider) = (self.options.client.clone(), Arc::clone(&self.options.provider));
+        let client = self.options.client.clone();
+        let provider = Arc::clone(&self.options.provider);
         match action {
             Action::Create { group, machines } => {
-                let (name, deadline, ids) = (group.name.clone(), group.settings.provision_time, machines.clone());
+                let name = group.name.clone();
+                let deadline = group.settings.provision_time;
+                let ids = machines.clone();
                 self.call(name, machines, true, spawn(deadline, async move { provider.create(&group, &ids).await }));
             }
             Action::Delete { group, removal } => {
-                let (name, deadline, ids) = (group.name.clone(), group.settings.provision_time, vec![removal.id.clone()]);
+                let name = group.name.clone();
+                let deadline = group.settings.provision_time;
+                let ids = vec![removal.id.clone()];
                 let delete = async move {
                     volumes::check_removal(&client, removal.node.as_deref()).await?;
                     provider.delete(&group, &removal).await
@@ -222,7 +227,8 @@ async fn set_draining(client: Client, name: String, is_draining: bool, is_cordon
 
 /// A rejection by a PodDisruptionBudget is not an error: the next plan retries.
 async fn evict(client: Client, pod: Arc<Pod>) -> Result<()> {
-    let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
+    let namespace = &pod.metadata.namespace;
+    let name = &pod.metadata.name;
     let eviction = json!({
         "apiVersion": "policy/v1",
         "kind": "Eviction",

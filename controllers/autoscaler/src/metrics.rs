@@ -42,7 +42,8 @@ static DURATIONS: LazyLock<Family<Label, Histogram>> = LazyLock::new(|| histogra
 
 /// Adds the autoscaler's metrics to a registry.
 pub fn register(registry: &mut Registry) {
-    let (registry, all) = (registry.sub_registry_with_prefix("cluster_autoscaler"), &*METRICS);
+    let registry = registry.sub_registry_with_prefix("cluster_autoscaler");
+    let all = &*METRICS;
     for (name, help, gauge) in [
         ("cluster_safe_to_autoscale", "1 if the cluster is healthy enough for autoscaling", &all.safe_to_autoscale),
         ("unschedulable_pods_count", "Unschedulable pods", &all.unschedulable_pods),

@@ -128,7 +128,8 @@ impl History {
                 (stable, SHRINKS_LATER, limit_without_behavior(current, stable, bounds))
             }
             Some(Behavior { scale_up: up, scale_down: down }) => {
-                let (up, down) = (up.as_ref(), down.as_ref());
+                let up = up.as_ref();
+                let down = down.as_ref();
                 let window = |rules: Option<&Rules>, default: i64| {
                     rules.and_then(|rules| rules.stabilization_window_seconds).unwrap_or(default)
                 };

@@ -69,7 +69,8 @@ pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Option<Result<Prop
             of_pods(seen, own).await.map_err(|error| ("FailedGetPodsMetric", unable(&what, error)))
         }
         (_, Some(own), _) => {
-            let (what, object) = (format!("metric {}", own.metric.name), &own.described_object);
+            let what = format!("metric {}", own.metric.name);
+            let object = &own.described_object;
             let whose = format!("on {} {namespace}/{}", object.kind, object.name);
             of_object(seen, own).await.map_err(|error| ("FailedGetObjectMetric", format!("{} {whose}", unable(&what, error))))
         }
@@ -115,7 +116,8 @@ async fn of_pods(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, St
         let sample = Sample { milli: one.milli()?, at: one.timestamp, window };
         samples.insert(one.described_object.name, sample);
     }
-    let (any, target) = (Resource { name: "", container: None }, Target::Average(wanted));
+    let any = Resource { name: "", container: None };
+    let target = Target::Average(wanted);
     let answer = usage::replicas(seen.spec_replicas, seen.pods, &samples, any, target, seen.tolerances, seen.now)?;
     let current = json!({ "averageValue": text(answer.average) });
     Ok(Proposal {
@@ -127,7 +129,8 @@ async fn of_pods(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, St
 
 /// `Object` metric: a single value from one object, such as an Ingress.
 async fn of_object(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, String> {
-    let (object, namespace) = (&own.described_object, &seen.autoscaler.metadata.namespace);
+    let object = &own.described_object;
+    let namespace = &seen.autoscaler.metadata.namespace;
     let metric = path_segment(&own.metric.name)?;
     let place = if object.kind == "Namespace" && !object.api_version.contains('/') {
         format!("namespaces/{namespace}/metrics/{metric}")
@@ -172,7 +175,8 @@ fn replicas_for_total(seen: &Observed<'_>, own: &CustomMetric, total: i64) -> Re
         return Ok((replicas, json!({ "averageValue": text(each) })));
     }
     let wanted = quantity(own.target.value.as_ref())?.ok_or("the target has neither value nor averageValue")?;
-    let (ratio, current) = (float(total) / float(wanted), json!({ "value": text(total) }));
+    let ratio = float(total) / float(wanted);
+    let current = json!({ "value": text(total) });
     if seen.spec_replicas == 0 {
         return Ok((ceil(ratio), current));
     }

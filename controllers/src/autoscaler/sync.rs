@@ -59,7 +59,8 @@ pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
             add.add(change.key.clone());
         }
     });
-    let (context, memory) = (Arc::clone(context), HpaStates::default());
+    let context = Arc::clone(context);
+    let memory = HpaStates::default();
     Box::pin(async move {
         run::run(queue, "horizontalpodautoscaling", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key))
             .await;
@@ -136,8 +137,10 @@ struct DesiredScale {
 }
 
 async fn decide(report: &mut Report<'_>, memory: &HpaStates, scale: &Scale, past: &mut History) -> DesiredScale {
-    let (current, spec) = (scale.spec.replicas, &report.autoscaler.spec);
-    let (least, most) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
+    let current = scale.spec.replicas;
+    let spec = &report.autoscaler.spec;
+    let least = spec.min_replicas.unwrap_or(1);
+    let most = spec.max_replicas;
     let bound = |replicas: i64, why: &str| DesiredScale { replicas: Some(replicas), why: why.to_owned(), metrics: Vec::new() };
     if current > most {
         return bound(most, "Current number of replicas above Spec.MaxReplicas");
@@ -173,8 +176,10 @@ async fn decide(report: &mut Report<'_>, memory: &HpaStates, scale: &Scale, past
 
 /// Patches the target's scale. Returns whether that succeeded.
 async fn rescale(report: &mut Report<'_>, resource: ResourceKey, replicas: i64, why: &str) -> bool {
-    let (autoscaler, patch) = (report.autoscaler, Patch::Merge(json!({ "spec": { "replicas": replicas } })));
-    let (namespace, name) = (&autoscaler.metadata.namespace, &autoscaler.spec.scale_target_ref.name);
+    let autoscaler = report.autoscaler;
+    let patch = Patch::Merge(json!({ "spec": { "replicas": replicas } }));
+    let namespace = &autoscaler.metadata.namespace;
+    let name = &autoscaler.spec.scale_target_ref.name;
     match report.context.client().patch::<()>(resource, namespace, name, Some("scale"), patch).await {
         Ok(_) => {
             report.record_event(EventType::Normal, "SuccessfulRescale", format!("New size: {replicas}; reason: {why}"));
@@ -248,7 +253,9 @@ fn missing(metric: &Metric) -> String {
 
 /// Returns the highest proposal of all metrics. If any metric fails, scaling down is blocked.
 async fn measure(report: &Report<'_>, memory: &HpaStates, scale: &Scale) -> Result<Measured, MetricsError> {
-    let (context, autoscaler, current) = (report.context, report.autoscaler, scale.spec.replicas);
+    let context = report.context;
+    let autoscaler = report.autoscaler;
+    let current = scale.spec.replicas;
     let pods = own_pods(report, memory, &autoscaler.metadata.key(), &scale.status.selector)?;
     let seen = Observed {
         client: context.client(),
@@ -260,7 +267,10 @@ async fn measure(report: &Report<'_>, memory: &HpaStates, scale: &Scale) -> Resu
         tolerances: tolerances(autoscaler),
         now: report.now,
     };
-    let (mut best, mut first, mut failures, mut status) = (None, None, 0, Vec::new());
+    let mut best = None;
+    let mut first = None;
+    let mut failures = 0;
+    let mut status = Vec::new();
     for metric in &autoscaler.spec.metrics {
         let found = match custom::propose(&seen, metric).await {
             Some(found) => found,

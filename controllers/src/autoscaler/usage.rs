@@ -113,7 +113,8 @@ fn request(pod: &Pod, resource: Resource<'_>) -> Result<i64, String> {
         let missing = || format!("missing pod-level request for {} in Pod {}", resource.name, pod.metadata.name);
         return requested(&pod.spec.resources).or_else(sum).ok_or_else(missing);
     }
-    let (mut sum, mut is_there) = (0, resource.container.is_none());
+    let mut sum = 0;
+    let mut is_there = resource.container.is_none();
     for container in named {
         is_there = true;
         let Some(milli) = requested(&container.resources) else {
@@ -240,7 +241,8 @@ mod tests {
 
     /// Each pod is `usage/request` in millicores. Suffixes: `?` pending, `-` being deleted, `!` not ready, `_` no sample.
     fn decide(texts: &str, target: Target) -> Result<(i64, Option<i64>), String> {
-        let (mut pods, mut samples) = (Vec::new(), BTreeMap::new());
+        let mut pods = Vec::new();
+        let mut samples = BTreeMap::new();
         for (number, text) in texts.split(' ').enumerate() {
             let body = text.trim_end_matches(['?', '-', '!', '_']);
             let has = |mark: char| text[body.len()..].contains(mark);

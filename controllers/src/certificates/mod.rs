@@ -46,7 +46,9 @@ async fn run(client: Client, signers: Signers, cancel: CancellationToken) {
         Reflector::start(client.clone(), CERTIFICATE_SIGNING_REQUESTS, ReflectorOptions::default(), on_change, cancel.clone());
     requests.synced().await;
     let reconcile = move |key: ObjectKey| {
-        let (client, signers, object) = (client.clone(), signers.clone(), requests.get("", &key.name));
+        let client = client.clone();
+        let signers = signers.clone();
+        let object = requests.get("", &key.name);
         async move {
             match object {
                 Some(object) => reconcile(&client, &signers, &object).await,

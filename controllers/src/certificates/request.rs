@@ -122,7 +122,8 @@ pub fn usages(object: &Value) -> Vec<&str> {
 
 /// Validates a CSR against its signer's rules. Returns the violation, if any.
 pub fn refuse(object: &Value, parsed: &ParsedRequest) -> Option<String> {
-    let (usages, kinds) = (usages(object), parsed.san_types());
+    let usages = usages(object);
+    let kinds = parsed.san_types();
     let is_host = |kind: &str| matches!(kind, "DNS" | "IP");
     let not_allowed = |kind: &&str| format!("{kind} subjectAltNames are not allowed");
     let no_node = || {

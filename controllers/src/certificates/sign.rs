@@ -285,7 +285,8 @@ mod tests {
 
     #[test]
     fn certificate_has_requested_key_and_sans_and_a_unique_serial() {
-        let (signer, object) = (signer(), by_openssl(request::KUBELET_SERVING, &["server auth", "digital signature"]));
+        let signer = signer();
+        let object = by_openssl(request::KUBELET_SERVING, &["server auth", "digital signature"]);
         let made = [(); 2].map(|()| BASE64_STANDARD.decode(signer.sign(&object, Timestamp::now()).unwrap()).unwrap());
         let made = made.map(|pem| x509_parser::pem::parse_x509_pem(&pem).unwrap().1);
         let [first, second] = made.each_ref().map(|pem| pem.parse_x509().unwrap());
@@ -300,7 +301,8 @@ mod tests {
     #[test]
     fn certificate_does_not_outlive_the_ca() {
         let authority = include_str!("p384.pem");
-        let (signer, end) = (Signer::from_pem(authority, authority).unwrap(), end_of(authority.as_bytes()).unwrap());
+        let signer = Signer::from_pem(authority, authority).unwrap();
+        let end = end_of(authority.as_bytes()).unwrap();
         let csr = object(request::CLIENT, "jane", "developers", &["client auth"]);
         assert_eq!(expiry(&signer.sign(&csr, end - jiff::SignedDuration::from_mins(1)).unwrap()), Some(end));
         assert!(matches!(signer.sign(&csr, end), Err(SignerError::Expired(_))));
@@ -308,7 +310,8 @@ mod tests {
 
     #[test]
     fn ambiguous_csr_is_neither_signed_nor_auto_approved() {
-        let (group, user) = (DnType::OrganizationName, DnType::CommonName);
+        let group = DnType::OrganizationName;
+        let user = DnType::CommonName;
         let node = [(group.clone(), "system:nodes".into()), (user.clone(), "system:node:a".into())];
         let root = asking(&[(group.clone(), "system:masters".into()), (user, "root".into())]);
         // Repeat an attribute by its OID, which rcgen treats as a different attribute.
@@ -331,7 +334,8 @@ mod tests {
 
     #[test]
     fn key_must_match_the_first_certificate_of_a_bundle() {
-        let (first, second) = (include_str!("p384.pem"), include_str!("rsa.pem"));
+        let first = include_str!("p384.pem");
+        let second = include_str!("rsa.pem");
         let bundle = [first, second].concat();
         assert!(Signer::from_pem(&bundle, first).is_ok());
         assert!(matches!(Signer::from_pem(&bundle, second), Err(SignerError::KeyMismatch)));

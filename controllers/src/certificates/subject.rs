@@ -23,7 +23,8 @@ pub fn replace(certificate: &[u8], subject: &[u8], key: &[u8], sign: impl FnOnce
 /// Splits a DER SEQUENCE into its encoded elements.
 fn fields(sequence: &[u8]) -> Option<Vec<&[u8]>> {
     let (_, whole) = Any::from_der(sequence).ok()?;
-    let (mut rest, mut fields) = (whole.data, Vec::new());
+    let mut rest = whole.data;
+    let mut fields = Vec::new();
     while !rest.is_empty() {
         let (after, _) = Any::from_der(rest).ok()?;
         fields.push(&rest[..rest.len() - after.len()]);

@@ -204,7 +204,8 @@ fn body(cron_job: &CronJob, owner: Owner<'_>, at: Timestamp) -> Value {
 
 /// Creates the Job for `at`. Returns `None` if it exists and is either in `status.active` or not owned by this CronJob.
 async fn start_job(context: &Context, cron_job: &CronJob, owner: Owner<'_>, at: Timestamp) -> Result<Option<Active>, Error> {
-    let (client, namespace) = (context.client(), &cron_job.metadata.namespace);
+    let client = context.client();
+    let namespace = &cron_job.metadata.namespace;
     let job: Job = match client.create(JOBS, namespace, &body(cron_job, owner, at)).await {
         Ok(job) => {
             let job: Job = job;

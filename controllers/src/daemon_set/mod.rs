@@ -99,7 +99,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         let selects = |set: &&Arc<DaemonSet>| set.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels));
         sets.iter().filter(selects).map(|set| set.metadata.key()).collect()
     });
-    let (all, wakes) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let wakes = Arc::clone(&queue);
     context.nodes.on_change(move |change| {
         let matters = |node: &Node| (node.metadata.labels.clone(), node.spec.taints.clone());
         if change.old.as_deref().map(matters) != change.new.as_deref().map(matters) {
@@ -109,7 +110,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
                 .for_each(|set| wakes.add_after(set.metadata.key(), run::batch_period(all.nodes.count())));
         }
     });
-    let (context, failures) = (Arc::clone(context), Arc::new(Failures::default()));
+    let context = Arc::clone(context);
+    let failures = Arc::new(Failures::default());
     Box::pin(async move {
         run::run(queue, "daemonset", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&failures), key)).await;
     })
@@ -195,7 +197,8 @@ fn decide(seen: &Observed<'_>, failures: &Failures, now: Timestamp) -> Plan {
 
 fn record_ended_pods(context: &Context, owner: Owner<'_>, plan: &Plan) {
     for pod in &plan.ended {
-        let (meta, node) = (&pod.metadata, pod.target_node());
+        let meta = &pod.metadata;
+        let node = pod.target_node();
         let (type_, reason, what, verb) = if pod.status.phase == "Failed" {
             (EventType::Warning, "FailedDaemonPod", "failed", "kill")
         } else {

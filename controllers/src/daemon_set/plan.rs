@@ -159,7 +159,9 @@ fn nodes_with_pods<'a>(seen: &'a Observed<'_>) -> impl Iterator<Item = (&'a Stri
 
 /// Deletes all unavailable old pods, and as many available ones as `maxUnavailable` allows.
 fn replace(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
-    let (mut missing, mut broken, mut candidates) = (0, Vec::new(), Vec::new());
+    let mut missing = 0;
+    let mut broken = Vec::new();
+    let mut candidates = Vec::new();
     for (_, pods) in nodes_with_pods(seen) {
         match seen.pair(pods) {
             Some((Some(new), None)) => missing += i64::from(!seen.is_available(new, now)),
@@ -179,8 +181,10 @@ fn replace(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
 /// Creates new pods alongside old ones, and deletes each old pod once its replacement is available.
 fn surge_over(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
     let mut plan = Plan::default();
-    let (mut surging, mut available) = (0, 0_i64);
-    let (mut candidates, mut unwanted) = (Vec::new(), Vec::new());
+    let mut surging = 0;
+    let mut available = 0_i64;
+    let mut candidates = Vec::new();
+    let mut unwanted = Vec::new();
     for (node, pods) in nodes_with_pods(seen) {
         let Some((new, old)) = seen.pair(pods) else {
             surging += 1;

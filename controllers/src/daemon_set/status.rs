@@ -21,7 +21,12 @@ const COUNTS: [&str; 7] = [
 
 /// Computes the status, and the delay until the next pod passes `minReadySeconds`.
 pub fn status(seen: &Observed<'_>, collisions: i64, now: Timestamp) -> (Value, Option<Duration>) {
-    let (mut current, mut misplaced, mut desired, mut ready, mut updated, mut available) = (0, 0, 0, 0, 0, 0);
+    let mut current = 0;
+    let mut misplaced = 0;
+    let mut desired = 0;
+    let mut ready = 0;
+    let mut updated = 0;
+    let mut available = 0;
     let mut again = None;
     for (node, eligibility) in seen.nodes {
         let pods = seen.pods.get(node).map_or(&[][..], Vec::as_slice);

@@ -73,7 +73,9 @@ fn each_eligible_node_gets_exactly_one_pod() {
         ("a", "p@a:1+ q@z:1", "+ -"),
     ];
     for (names, existing, wanted) in cases {
-        let (set, nodes, pods) = (rolling(json!({})), nodes(names), pods(existing));
+        let set = rolling(json!({}));
+        let nodes = nodes(names);
+        let pods = pods(existing);
         let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
         assert_eq!(show(&manage(&seen, now(), |_| None)), wanted, "{names} | {existing}");
     }
@@ -81,7 +83,9 @@ fn each_eligible_node_gets_exactly_one_pod() {
 
 #[test]
 fn repeatedly_failing_pod_is_replaced_with_backoff() {
-    let (set, nodes, pods) = (rolling(json!({})), nodes("a"), pods("p@a:1!"));
+    let set = rolling(json!({}));
+    let nodes = nodes("a");
+    let pods = pods("p@a:1!");
     let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
     let plan = manage(&seen, now(), |_| Some(Duration::from_secs(4)));
     assert_eq!((show(&plan), plan.requeue_after), ("+ -".to_owned(), Some(Duration::from_secs(4))));
@@ -108,11 +112,15 @@ fn rolling_update_respects_max_unavailable_and_max_surge() {
         (&surge, "a b", "p@a:0 q@b:0+", "+a,b -"),
     ];
     for (strategy, names, existing, wanted) in cases {
-        let (set, nodes, pods) = (rolling(strategy.clone()), nodes(names), pods(existing));
+        let set = rolling(strategy.clone());
+        let nodes = nodes(names);
+        let pods = pods(existing);
         let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
         assert_eq!(show(&roll(&seen, now())), wanted, "{strategy} {names} | {existing}");
     }
-    let (set, nodes, pods) = (set(json!({"type": "OnDelete"})), nodes("a"), pods("p@a:0+"));
+    let set = set(json!({"type": "OnDelete"}));
+    let nodes = nodes("a");
+    let pods = pods("p@a:0+");
     assert_eq!(show(&roll(&Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" }, now())), "+ -");
 }
 
@@ -122,7 +130,8 @@ fn percentage_limits_delete_no_pod_when_no_node_is_eligible() {
     let surge = json!({"maxSurge": "10%", "maxUnavailable": 0});
     let cases = [(json!({"maxUnavailable": "10%"}), "p@a:0+"), (surge.clone(), "p@a:0+"), (surge, "p@a:0+ q@a:1")];
     for (strategy, existing) in cases {
-        let (set, pods) = (rolling(strategy), pods(existing));
+        let set = rolling(strategy);
+        let pods = pods(existing);
         let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
         assert_eq!([show(&manage(&seen, now(), |_| None)), show(&roll(&seen, now()))], ["+ -", "+ -"], "{existing}");
     }
@@ -130,7 +139,9 @@ fn percentage_limits_delete_no_pod_when_no_node_is_eligible() {
 
 #[test]
 fn status_counts_scheduled_ready_and_updated_nodes() {
-    let (set, nodes, pods) = (rolling(json!({})), nodes("a b c dx"), pods("p@a:1+ q@b:0 r@d:1+"));
+    let set = rolling(json!({}));
+    let nodes = nodes("a b c dx");
+    let pods = pods("p@a:1+ q@b:0 r@d:1+");
     let (found, _) = status(&Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" }, 0, now());
     let count = |name: &str| found[name].as_i64();
     assert_eq!((count("desiredNumberScheduled"), count("currentNumberScheduled")), (Some(3), Some(2)));

@@ -50,7 +50,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         deployments.iter().filter(|one| one.selects(&set.labels)).map(|one| one.metadata.key()).collect()
     });
     // The Recreate strategy waits for pods to terminate, and automatic rollback counts restarts.
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     context.pods.on_change(move |change| {
         let Some(pod) = change.new.as_ref().or(change.old.as_ref()) else { return };
         let Some(owner) = pod.metadata.controller().filter(|owner| owner.kind == "ReplicaSet") else { return };
@@ -186,7 +187,8 @@ mod tests {
             let mut objects = rolled_back(&json!({"strategy": {"type": "Recreate"}}));
             objects.remove(1);
             objects[1]["status"] = json!({"replicas": counted});
-            let (time, path) = (std::time::Duration::from_secs(3), "/apis/apps/v1/namespaces/n/replicasets");
+            let time = std::time::Duration::from_secs(3);
+            let path = "/apis/apps/v1/namespaces/n/replicasets";
             assert_eq!(testing::requests_within(&[start], objects, [], time, path).await, made, "{counted}");
         }
     }

@@ -165,10 +165,8 @@ mod tests {
     #[test]
     fn stale_available_count_does_not_allow_further_scale_down() {
         let bounds = Bounds { replicas: 10, surge: 3, unavailable: 2 };
-        let (new, old) = (
-            ReplicaCounts { replicas: 5, ..ReplicaCounts::default() },
-            ReplicaCounts { replicas: 8, available: 10, max_replicas: 13 },
-        );
+        let new = ReplicaCounts { replicas: 5, ..ReplicaCounts::default() };
+        let old = ReplicaCounts { replicas: 8, available: 10, max_replicas: 13 };
         assert_eq!(old_replicas(bounds, new, &[old]), [8]);
     }
 

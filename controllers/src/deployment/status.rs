@@ -47,7 +47,9 @@ pub fn build(
     now: Timestamp,
 ) -> (Value, Option<Duration>) {
     let sum = |name: &str| sets.iter().map(|set| set.count(name)).sum::<i64>();
-    let (replicas, ready, available) = (sum("replicas"), sum("readyReplicas"), sum("availableReplicas"));
+    let replicas = sum("replicas");
+    let ready = sum("readyReplicas");
+    let available = sum("availableReplicas");
     let wanted: i64 = sets.iter().map(|set| set.spec.replicas).sum();
     let updated = new.map_or(0, |new| new.count("replicas"));
     let optional = |count: i64| if count > 0 { json!(count) } else { Value::Null };

@@ -51,7 +51,9 @@ pub fn granted(
     pods: &[Arc<Pod>],
     now: Timestamp,
 ) -> (BTreeMap<String, Timestamp>, Vec<Arc<Pod>>, Option<Duration>) {
-    let (mut kept, mut late, mut again) = (BTreeMap::new(), Vec::new(), None);
+    let mut kept = BTreeMap::new();
+    let mut late = Vec::new();
+    let mut again = None;
     let listed = status["disruptedPods"].as_object().into_iter().flatten();
     for (name, at) in listed.filter_map(|(name, at)| Some((name, at.as_str()?.parse::<Timestamp>().ok()?))) {
         let Some(pod) = pods.iter().find(|pod| pod.metadata.name == *name && !pod.metadata.is_deleted()) else { continue };

@@ -67,7 +67,8 @@ impl BudgetSpec {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("disruption");
     run::enqueue_changed(&context.budgets, &queue);
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     context.pods.on_change(move |change| {
         let last_reported = |pod: &Pod| {
             (pod.metadata.labels.clone(), pod.metadata.is_deleted(), pod.is_ready(), pod.metadata.controller().cloned())
@@ -88,10 +89,14 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     });
     // Scaling a workload also affects PDBs. Requeue every PDB in the namespace, since there are usually few.
     let wake = |context: &Arc<Context>| {
-        let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+        let all = Arc::clone(context);
+        let add = Arc::clone(&queue);
         move |namespace: &str| all.budgets.in_namespace(namespace).iter().for_each(|budget| add.add(budget.metadata.key()))
     };
-    let (sets, deployments, stateful, controllers) = (wake(context), wake(context), wake(context), wake(context));
+    let sets = wake(context);
+    let deployments = wake(context);
+    let stateful = wake(context);
+    let controllers = wake(context);
     let resized = |old: Option<i64>, new: Option<i64>| old != new;
     context.replica_sets.on_change(move |change| {
         if resized(change.old.as_ref().map(|set| set.spec.replicas), change.new.as_ref().map(|set| set.spec.replicas)) {
@@ -124,7 +129,9 @@ fn selects(budget: &PodDisruptionBudget, pod: &Meta) -> bool {
 fn multiple_budgets_warning(budgets: &[Arc<PodDisruptionBudget>], pod: &Meta) -> Option<String> {
     let mut own = budgets.iter().filter(|budget| selects(budget, pod));
     let (first, _) = (own.next()?, own.next()?);
-    let (namespace, name, chosen) = (&pod.namespace, &pod.name, &first.metadata.name);
+    let namespace = &pod.namespace;
+    let name = &pod.name;
+    let chosen = &first.metadata.name;
     Some(format!("Pod {namespace:?}/{name:?} matches multiple PodDisruptionBudgets.  Chose {chosen:?} arbitrarily."))
 }
 

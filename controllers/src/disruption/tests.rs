@@ -19,7 +19,8 @@ fn pods(healthy: usize, others: usize) -> Vec<Arc<Pod>> {
 }
 
 fn decide(spec: Value, healthy: usize, others: usize, replicas: i64) -> (i64, i64, i64, i64) {
-    let (budget, pods) = (budget(spec, json!({})), pods(healthy, others));
+    let budget = budget(spec, json!({}));
+    let pods = pods(healthy, others);
     let wanted = wanted(&budget.spec, &pods, &|_| Ok(Some(("w".to_owned(), replicas)))).unwrap();
     let status = status(&budget, &pods, wanted, &BTreeMap::new(), Timestamp::UNIX_EPOCH);
     let number = |name: &str| status[name].as_i64().unwrap();
@@ -119,7 +120,8 @@ async fn pdb_sync_fails_if_a_pods_controller_is_missing() {
     let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "before", "controller": true});
     let metadata = json!({"name": "a", "namespace": "n", "ownerReferences": [owner]});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
-    let (metadata, spec) = (json!({"name": "b", "namespace": "n"}), json!({"maxUnavailable": 1, "selector": {}}));
+    let metadata = json!({"name": "b", "namespace": "n"});
+    let spec = json!({"maxUnavailable": 1, "selector": {}});
     let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec});
     let says_why = |budget: &Value| budget["status"]["conditions"][0]["message"] == "found no controllers for pod \"a\"";
     for name in ["web", "other"] {
@@ -144,7 +146,8 @@ async fn owner_name_cannot_inject_a_request_path() {
     let owner = json!({"apiVersion": "v1", "kind": "Service", "name": "s/proxy/admin?", "uid": "s", "controller": true});
     let metadata = json!({"name": "a", "namespace": "n", "ownerReferences": [owner]});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
-    let (metadata, spec) = (json!({"name": "b", "namespace": "n"}), json!({"maxUnavailable": 1, "selector": {}}));
+    let metadata = json!({"name": "b", "namespace": "n"});
+    let spec = json!({"maxUnavailable": 1, "selector": {}});
     let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec});
     let path = "/api/v1/namespaces/n/services/s/proxy/admin";
     assert_eq!(testing::requests_within(&[start], [budget, pod], [], Duration::from_secs(1), path).await, 0);

@@ -53,7 +53,8 @@ fn endpoint(service: &Service, pod: &Pod, family: &str, nodes: Nodes<'_>) -> Opt
     if addresses.is_empty() {
         return None;
     }
-    let (serving, terminating) = (pod.is_ready(), pod.metadata.is_deleted());
+    let serving = pod.is_ready();
+    let terminating = pod.metadata.is_deleted();
     let ready = service.spec.publish_not_ready_addresses || (serving && !terminating);
     let mut endpoint = json!({
         "addresses": addresses,

@@ -44,7 +44,8 @@ pub(super) fn min_slices(groups: &[Group]) -> usize {
 
 /// Records a Service's arrangement. `least` is the minimum number of slices that it needs.
 pub(super) fn arranged(service: ObjectKey, arrangement: &Arrangement, least: usize) {
-    let (create, keep) = (&arrangement.create, &arrangement.keep);
+    let create = &arrangement.create;
+    let keep = &arrangement.keep;
     let endpoints = create.iter().map(|group| &group.endpoints).chain(keep.iter().map(|(_, endpoints)| endpoints));
     set(service, Some([endpoints.map(Vec::len).sum(), create.len() + keep.len(), least]));
     ADDED.observe(arrangement.added as f64);
@@ -68,7 +69,8 @@ fn set(service: ObjectKey, now: Option<[usize; 3]>) {
         Some(now) => services.insert(service, now),
         None => services.remove(&service),
     };
-    let (now, before) = (now.unwrap_or_default(), before.unwrap_or_default());
+    let now = now.unwrap_or_default();
+    let before = before.unwrap_or_default();
     for (gauge, (now, before)) in [&ENDPOINTS, &SLICES, &SLICES_DESIRED].into_iter().zip(now.into_iter().zip(before)) {
         gauge.inc_by(now as i64 - before as i64);
     }

@@ -107,7 +107,8 @@ objects!(Service, Slice);
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint_slice");
     run::enqueue_changed(&context.services, &queue);
-    let (add, nodes) = (Arc::clone(&queue), Arc::clone(&context.nodes));
+    let add = Arc::clone(&queue);
+    let nodes = Arc::clone(&context.nodes);
     // Each write is sent to every node.
     let enqueue = move |key| add.add_after(key, batch_period(nodes.count()));
     on_services_of_pods(&context.services, &context.pods, enqueue.clone());
@@ -152,7 +153,8 @@ pub fn on_services_of_pods(
 
 /// Enqueues the Services that use topology aware routing whenever a zone's allocatable CPU changes.
 fn enqueue_topology_aware(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKey>>) {
-    let (all, add) = (Arc::clone(context), Arc::clone(queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(queue);
     context.nodes.on_change(move |change| {
         let part =
             |node: &Option<Arc<Node>>| node.as_deref().and_then(topology::zone_and_cpu).map(|(zone, own)| (zone.to_owned(), own));

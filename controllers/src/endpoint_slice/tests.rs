@@ -52,7 +52,8 @@ fn endpoint_conditions_reflect_pod_state() {
 
 #[test]
 fn endpoints_are_grouped_by_ports_and_ip_family() {
-    let (a, b) = (pod("a", 8080, "True"), pod("b", 9090, "True"));
+    let a = pod("a", 8080, "True");
+    let b = pod("b", 9090, "True");
     assert_eq!(wanted(&service(json!({})), &[Arc::clone(&a), b], &node).len(), 2, "different named ports");
     let dual = wanted(&service(json!({"ipFamilies": ["IPv4", "IPv6"]})), &[Arc::clone(&a)], &node);
     let addresses: Vec<_> = dual.iter().map(|group| (group.address_type.as_str(), &group.endpoints[0]["addresses"][0])).collect();
@@ -126,7 +127,8 @@ async fn metrics_count_slices_and_endpoints() {
 async fn terminating_service_drops_stale_endpoints_and_gets_no_new_slices() {
     let metadata = json!({"name": "web", "namespace": "n", "uid": "web", "deletionTimestamp": "2026-01-01T00:00:00Z"});
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"selector": {"app": "web"}}});
-    let (time, path) = (std::time::Duration::from_secs(3), "/apis/discovery.k8s.io/v1/namespaces/n/endpointslices");
+    let time = std::time::Duration::from_secs(3);
+    let path = "/apis/discovery.k8s.io/v1/namespaces/n/endpointslices";
     assert_eq!(testing::requests_within(&[start], [service.clone()], [], time, path).await, 0);
     let labels = json!({SERVICE_NAME: "web", MANAGED_BY: MANAGER});
     let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",

@@ -117,11 +117,13 @@ fn rebalance<'a>(mut served: Vec<&'a str>, wanted: &Counts<'a>) -> Vec<&'a str> 
         let lacks = |zone: &str| wanted[zone] - counts.get(zone).copied().unwrap_or_default();
         let by_need = |one: &&&str, other: &&&str| lacks(one).total_cmp(&lacks(other));
         let (Some(giver), Some(taker)) = (wanted.keys().min_by(by_need), wanted.keys().max_by(by_need)) else { return served };
-        let (spare, need) = (-lacks(giver), lacks(taker));
+        let spare = -lacks(giver);
+        let need = lacks(taker);
         if spare < 0.5 || need < 0.5 || (spare < 1.0 && need < 1.0) {
             return served;
         }
-        let (giver, taker) = (*giver, *taker);
+        let giver = *giver;
+        let taker = *taker;
         let Some(lent) = served.iter_mut().find(|zone| **zone == giver) else { return served };
         *lent = taker;
         *counts.entry(giver).or_default() -= 1.0;

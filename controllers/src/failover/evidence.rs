@@ -151,7 +151,9 @@ mod tests {
 
     /// The verdict on node 0 after four rounds, a second apart. `peers` has each other node's report and probe.
     fn verdict(own: [Probe; 4], peers: &[(&Value, Probe)], renews: bool) -> Verdict {
-        let (empty, start, mut evidence) = (json!({}), Instant::now(), Evidence::default());
+        let empty = json!({});
+        let start = Instant::now();
+        let mut evidence = Evidence::default();
         let node = |(name, (report, _)): (usize, &(&Value, Probe))| {
             let metadata = json!({ "name": name.to_string(), "annotations": { REPORT: report.to_string() } });
             let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }] });
@@ -168,8 +170,12 @@ mod tests {
 
     #[test]
     fn a_node_is_lost_only_if_the_server_and_enough_peers_agree() {
-        let (none, doubt, short, long) = (&json!({}), &json!({ "0": null }), &json!({ "0": 1 }), &json!({ "0": 64, "2": 64 }));
-        let (lost, both) = (|seconds| Verdict::Lost(Duration::from_secs(seconds)), [(long, Connected), (short, Connected)]);
+        let none = &json!({});
+        let doubt = &json!({ "0": null });
+        let short = &json!({ "0": 1 });
+        let long = &json!({ "0": 64, "2": 64 });
+        let lost = |seconds| Verdict::Lost(Duration::from_secs(seconds));
+        let both = [(long, Connected), (short, Connected)];
         assert_eq!(verdict([Silent; 4], &both, false), lost(4));
         assert_eq!(verdict([Silent; 4], &both[1..], false), lost(4), "one report suffices if there is only one peer");
         assert_eq!(verdict([Connected, Silent, Silent, Silent], &both, false), lost(3));

@@ -141,14 +141,17 @@ impl Failover {
     }
 
     async fn fail_over(&mut self, node: &Node, silence: Duration) -> Result<(), Error> {
-        let (context, name, now) = (Arc::clone(&self.context), &node.metadata.name, Timestamp::now());
+        let context = Arc::clone(&self.context);
+        let name = &node.metadata.name;
+        let now = Timestamp::now();
         let pods = context.pods.on_node(name).into_iter().filter(|pod| !self.kept.contains(&pod.metadata.uid));
         let mut pods: Vec<_> = pods.filter_map(|pod| Some((workloads::delay(&context, &pod)?, pod))).collect();
         if !is_tainted(node) && (context.options.failover_after.0.is_some() || !pods.is_empty()) {
             self.set_taint(node, Some(Taint { time_added: Some(second(now)), ..taint() })).await?;
         }
         if node.condition(CONDITION).is_none() {
-            let (reason, message) = ("NodeUnreachable", "neither its peers nor the controllers reach it");
+            let reason = "NodeUnreachable";
+            let message = "neither its peers nor the controllers reach it";
             let condition = json!({ "type": CONDITION, "status": "True", "reason": reason, "message": message, "lastTransitionTime": second(now) });
             self.patch_condition(node, condition).await?;
             warn(&context, &reference(&node.metadata, NODES), reason, format!("Node {name}: {message}"));
@@ -194,7 +197,8 @@ fn warn(context: &Context, object: &ObjectReference, reason: &str, message: Stri
 /// Deletes a pod, or returns false if a writable shared volume blocks its failover. The deletion is graceful, so the Pod object
 /// remains until its kubelet has stopped it.
 async fn delete(context: &Context, pod: &Pod) -> Result<bool, Error> {
-    let (meta, node) = (&pod.metadata, &pod.spec.node_name);
+    let meta = &pod.metadata;
+    let node = &pod.spec.node_name;
     let whole: Value = context.client().get(PODS, &meta.namespace, &meta.name).await?;
     if let Some(volume) = policy::written_volume(&whole["spec"]) {
         let message =

@@ -109,8 +109,10 @@ mod tests {
 
     #[test]
     fn annotation_overrides_default_delay_and_long_toleration_disables_default() {
-        let (started, all) = (json!({ "startTime": "2027-01-01T00:00:00Z" }), json!([{ "operator": "Exists" }]));
-        let (bound, none) = (json!({ "conditions": [{ "type": "PodScheduled" }] }), json!([]));
+        let started = json!({ "startTime": "2027-01-01T00:00:00Z" });
+        let all = json!([{ "operator": "Exists" }]);
+        let bound = json!({ "conditions": [{ "type": "PodScheduled" }] });
+        let none = json!([]);
         for (annotations, tolerations, status, seconds) in [
             (json!({}), &none, &started, Some(5)),
             (json!({}), &none, &bound, Some(5)),

@@ -365,7 +365,8 @@ mod tests {
     }
     #[test]
     fn object_without_owners_or_finalizers_resolves_as_owner() {
-        let (key, uid) = (Arc::new(CONFIG_MAPS), "0b5c9b0a-0f2b-4a39-9d1e-3f2f6f3c7a11");
+        let key = Arc::new(CONFIG_MAPS);
+        let uid = "0b5c9b0a-0f2b-4a39-9d1e-3f2f6f3c7a11";
         let meta = |value| serde_json::from_value::<Meta>(value).unwrap();
         let owner = meta(json!({"name": "a", "namespace": "n", "uid": uid}));
         let reference = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "a", "uid": uid});
@@ -392,7 +393,8 @@ mod tests {
 
     #[test]
     fn deleted_owner_stays_deleted_after_its_kind_is_removed() {
-        let (key, mut graph) = (Arc::new(NODES), Graph::default());
+        let key = Arc::new(NODES);
+        let mut graph = Graph::default();
         let meta = |value| serde_json::from_value::<Meta>(value).unwrap();
         let reference = |name: &str| json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": name});
         let dependent =

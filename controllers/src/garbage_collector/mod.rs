@@ -114,7 +114,8 @@ pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture
 
 impl Collector {
     fn listen(self: &Arc<Self>, kind: &dyn AnyInformer) {
-        let (collector, key) = (Arc::downgrade(self), Arc::new(kind.key()));
+        let collector = Arc::downgrade(self);
+        let key = Arc::new(kind.key());
         self.note_kind(*key);
         kind.on_meta(Box::new(move |old, new| {
             let Some(collector) = collector.upgrade() else { return };

@@ -86,7 +86,9 @@ pub struct ListenerState {
 
 impl ListenerState {
     pub fn of(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>, listener: &Listener) -> Self {
-        let (own, port, tls) = (source("Gateway", &gateway.metadata), listener.port, listener.has_tls());
+        let own = source("Gateway", &gateway.metadata);
+        let port = listener.port;
+        let tls = listener.has_tls();
         let port_of_other_protocol = if tls { HTTP_PORT } else { HTTPS_PORT };
         let rejection = if !listener.is_http() {
             Some(unsupported("UnsupportedProtocol", &format!("the protocol {}", listener.protocol)))
@@ -186,7 +188,8 @@ pub fn attach<'a>(
 /// A listener's name for each route that is attached to it.
 fn attachments<'a>(view: &View<'_>, api: &GatewayCaches, gateway: &'a Object<Gateway>) -> Vec<&'a str> {
     view.track("routes", "", "");
-    let (own, mut names) = (Some((gateway.metadata.namespace.as_str(), gateway.metadata.name.as_str())), Vec::new());
+    let own = Some((gateway.metadata.namespace.as_str(), gateway.metadata.name.as_str()));
+    let mut names = Vec::new();
     for (kind, routes) in ROUTE_KINDS.into_iter().zip([&api.http_routes, &api.grpc_routes]) {
         for route in routes.list() {
             let parents = route.spec.parent_refs.iter().filter(|parent| parent_gateway(&route, parent) == own);
@@ -217,7 +220,9 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>) 
 
 fn add_listeners(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>, plan: &mut Plan) -> Result<(), Problem> {
     let attachments = attachments(view, api, gateway);
-    let (mut statuses, mut rejected, mut addresses) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut statuses = Vec::new();
+    let mut rejected = Vec::new();
+    let mut addresses = BTreeSet::new();
     for listener in &gateway.spec.listeners {
         let port = listener.port;
         let mut state = ListenerState::of(view, api, gateway, listener);

@@ -148,7 +148,8 @@ async fn work(context: Arc<Context>, watches: Watches) {
 
 /// Compiles the view's reader. Returns `None` if the object does not exist.
 fn compile(view: &View<'_>, api: Option<&GatewayCaches>) -> Option<Plan> {
-    let (namespace, (kind, name)) = (&view.reader.namespace, view.reader.name.split_once('/')?);
+    let namespace = &view.reader.namespace;
+    let (kind, name) = view.reader.name.split_once('/')?;
     Some(match kind {
         "IngressClass" => Plan::new(kind, &*view.caches.classes.get("", name)?),
         "Ingress" => ingresses::compile(view, &*view.caches.ingresses.get(namespace, name)?),
@@ -192,7 +193,8 @@ async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
     let record = shard::digest(&key.to_string());
     let stored = controller.shards.get(NAMESPACE, &records::secret_name(RECORD_KIND, &record));
     let (plan, exists) = {
-        let (is_enabled, is_published) = (context.options.ingress, stored.is_some());
+        let is_enabled = context.options.ingress;
+        let is_published = stored.is_some();
         let view = View {
             reader: &key,
             index,
@@ -264,7 +266,8 @@ impl Controller {
 
     /// Creates, updates or deletes the plan's shard.
     async fn publish(&self, plan: &Plan, record: &str, stored: Option<&Stored>) -> Result<(), Error> {
-        let (client, name) = (self.context.client(), records::secret_name(RECORD_KIND, record));
+        let client = self.context.client();
+        let name = records::secret_name(RECORD_KIND, record);
         if !plan.has_shard() {
             let Some(stored) = stored else { return Ok(()) };
             let options = only_version(&stored.uid, &stored.resource_version);

@@ -18,7 +18,8 @@ use super::{
 
 pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<Route>) -> Plan {
     let mut plan = Plan::new(kind, route);
-    let (mut parents, mut targets) = (Vec::new(), BTreeSet::new());
+    let mut parents = Vec::new();
+    let mut targets = BTreeSet::new();
     for parent in &route.spec.parent_refs {
         let Some((namespace, name)) = parent_gateway(route, parent) else { continue };
         let gateway = view.get(&api.gateways, "Gateway", namespace, name);

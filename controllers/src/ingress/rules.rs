@@ -27,7 +27,8 @@ pub struct Rules {
 
 impl Rules {
     pub fn compile(view: &View<'_>, api: &GatewayCaches, source: &Source, rules: &[Rule]) -> Self {
-        let (mut compiled, everything) = (Self::default(), [Match::default()]);
+        let mut compiled = Self::default();
+        let everything = [Match::default()];
         for (index, rule) in rules.iter().enumerate() {
             let mut backends = Vec::new();
             for reference in &rule.backend_refs {
@@ -78,7 +79,8 @@ fn behaviour(rule: &Rule, backends: Vec<Backend>) -> Result<Route, String> {
     if rule.backend_refs.iter().any(|backend| !backend.filters.is_empty()) {
         return Err("filters on a backend are not supported".to_owned());
     }
-    let (mut route, mut forward) = (Route::default(), Forward { backends, ..Forward::default() });
+    let mut route = Route::default();
+    let mut forward = Forward { backends, ..Forward::default() };
     // A request reaches a backend once, so `request` and `backendRequest` limit the same time. Zero means no limit.
     for timeout in rule.timeouts.values() {
         let duration = kontiki_duration::parse(timeout).map_err(|error| error.to_string())?;
@@ -87,7 +89,9 @@ fn behaviour(rule: &Rule, backends: Vec<Backend>) -> Result<Route, String> {
         forward.read_timeout_ms = Some(0);
     }
     for filter in &rule.filters {
-        let (url, host, path) = (&filter.url, filter.url.hostname.clone(), rewrite(&filter.url.path)?);
+        let url = &filter.url;
+        let host = filter.url.hostname.clone();
+        let path = rewrite(&filter.url.path)?;
         match filter.r#type.as_str() {
             "RequestHeaderModifier" => route.request_headers = header_changes(&filter.headers)?,
             "ResponseHeaderModifier" => route.response_headers = header_changes(&filter.headers)?,
@@ -154,6 +158,7 @@ fn with_match(one: &Match, template: Route) -> Result<Route, String> {
     let pairs = |pairs: &[Pair], name: fn(&str) -> String| -> Vec<(String, String)> {
         pairs.iter().rev().map(|pair| (name(&pair.name), pair.value.clone())).collect::<BTreeMap<_, _>>().into_iter().collect()
     };
-    let (headers, query) = (pairs(&one.headers, str::to_ascii_lowercase), pairs(&one.query_params, str::to_owned));
+    let headers = pairs(&one.headers, str::to_ascii_lowercase);
+    let query = pairs(&one.query_params, str::to_owned);
     Ok(Route { path, method: one.method.as_str().map(str::to_owned), headers, query, ..template })
 }

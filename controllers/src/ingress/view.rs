@@ -138,7 +138,8 @@ impl View<'_> {
             Some("kubernetes.io/wss" | "https") => Protocol::Http1Tls,
             _ => foreign::backend_protocol(&service.metadata.annotations, found).unwrap_or_default(),
         };
-        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        let namespace = namespace.to_owned();
+        let name = name.to_owned();
         let service = Some(ServicePort { namespace, name, port: found.port, port_name: found.name.clone() });
         Ok(Backend { weight: 1, service, protocol })
     }

@@ -40,9 +40,11 @@ impl Watches {
         S: Default + DeserializeOwned + Send + Sync + 'static,
     {
         let Some(resource) = resource else { return Reflector::fixed([]) };
-        let (index, kind) = (Arc::clone(&self.index), resource.kind);
+        let index = Arc::clone(&self.index);
+        let kind = resource.kind;
         let on_change = move |change: &Change<Object<S>>| {
-            let (namespace, name) = (&change.key.namespace, &change.key.name);
+            let namespace = &change.key.namespace;
+            let name = &change.key.name;
             index.queue.add(key(kind, namespace, name));
             let version = |one: &Arc<Object<S>>| (one.metadata.uid.clone(), one.metadata.generation);
             if kind == "IngressClass" || change.old.as_ref().map(version) != change.new.as_ref().map(version) {
@@ -65,7 +67,8 @@ impl Watches {
                 notify.notify_one();
             }
         };
-        let (client, all) = (self.client.clone(), ReflectorOptions::default());
+        let client = self.client.clone();
+        let all = ReflectorOptions::default();
         let crds = Reflector::start(client, CUSTOM_RESOURCE_DEFINITIONS, all, on_change, self.cancel.clone());
         synced(&crds, "CRDs").await;
         loop {

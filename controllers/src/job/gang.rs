@@ -43,7 +43,8 @@ pub(super) async fn sync(context: &Context, job: &Job, owner: Owner<'_>, pods: &
 
 /// Creates the PodGroup. Its policy is immutable, so one with another minimum is replaced.
 async fn write(context: &Context, owner: Owner<'_>, name: &str, minimum: i64) -> Result<(), Error> {
-    let (client, namespace) = (context.client(), &owner.meta.namespace);
+    let client = context.client();
+    let namespace = &owner.meta.namespace;
     let policy = json!({ "gang": { "minCount": minimum } });
     match client.get::<Value>(POD_GROUPS, namespace, name).await {
         Ok(group) if group["spec"]["schedulingPolicy"] == policy => return Ok(()),

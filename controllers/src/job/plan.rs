@@ -347,7 +347,8 @@ fn superfluous(observed: &Observed<'_>, least: usize) -> Vec<Arc<Pod>> {
     if observed.job.spec.is_indexed() {
         let mut kept = Indexes::default();
         // If several pods have the same index, keep the pod that is last in deletion order.
-        let (mut keep, mut drop) = (Vec::new(), Vec::new());
+        let mut keep = Vec::new();
+        let mut drop = Vec::new();
         for pod in left.into_iter().rev() {
             match index(&pod).filter(|index| *index < completions && !kept.has(*index)) {
                 Some(index) => {
@@ -376,7 +377,8 @@ fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &
     let mut pods: Vec<_> = observed.pods.iter().filter(|pod| is_tracked(pod) && !removed(pod)).collect();
     pods.sort_by_key(|pod| index(pod));
     let mut done = before.clone();
-    let (mut release, mut more) = (Vec::new(), false);
+    let mut release = Vec::new();
+    let mut more = false;
     let failed_as_a_whole = plan.end.as_ref().is_some_and(|end| !end.success);
     for pod in pods {
         let failed = has_failed(job, pod);

@@ -88,7 +88,8 @@ impl ExitCodes {
 
 /// Applies the first rule that matches a failed pod. Defaults to `Count`.
 pub fn evaluate(policy: Option<&FailurePolicy>, pod: &Pod) -> Verdict {
-    let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
+    let namespace = &pod.metadata.namespace;
+    let name = &pod.metadata.name;
     for (index, rule) in policy.into_iter().flat_map(|policy| &policy.rules).enumerate() {
         let action = &rule.action;
         let words = if let Some(codes) = &rule.on_exit_codes {

@@ -41,7 +41,8 @@ pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
         let selects = |job: &&Arc<Job>| job.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels));
         jobs.iter().filter(selects).map(|job| job.metadata.key()).collect()
     });
-    let (context, memory) = (Arc::clone(context), Arc::new(JobStates::default()));
+    let context = Arc::clone(context);
+    let memory = Arc::new(JobStates::default());
     Box::pin(async move {
         run::run(queue, "job", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key)).await;
     })
@@ -230,7 +231,8 @@ pub(super) fn start_orphans(context: &Arc<Context>, cancel: CancellationToken) -
         let tracked = change.new.iter().filter(|pod| pod.metadata.has_finalizer(TRACKING));
         tracked.for_each(|pod| add.add(pod.metadata.key()));
     });
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     context.jobs.on_change(move |change| {
         let Some(job) = change.old.as_ref().or(change.new.as_ref()) else { return };
         // After a relist, a recreated Job appears as an update with a different UID.

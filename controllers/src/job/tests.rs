@@ -269,7 +269,9 @@ fn suspension_sets_condition_and_resets_start_time() {
 
 #[test]
 fn backoff_doubles_and_resets_on_success() {
-    let (first, second, done) = (pod("a!"), pod("b!"), pod("c+"));
+    let first = pod("a!");
+    let second = pod("b!");
+    let done = pod("c+");
     let failures = Failures::default().after(&[], &[&first]);
     assert_eq!(failures.wait(at(4)), Some(Duration::from_secs(6)));
     assert_eq!(failures.wait(at(11)), None);

@@ -404,7 +404,8 @@ mod tests {
     proptest! {
         #[test]
         fn projection_from_sections_equals_deserialization(versions in prop::collection::vec(0..256_u16, 1..24)) {
-            let (mut templates, mut history) = (Templates::default(), Vec::<(Encoded, Pod)>::new());
+            let mut templates = Templates::default();
+            let mut history = Vec::<(Encoded, Pod)>::new();
             for bits in versions {
                 let object = pod(bits, &mut templates);
                 let previous = history.last().map(|last| (&last.0, &last.1));

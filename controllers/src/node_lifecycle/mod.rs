@@ -165,7 +165,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::enqueue_changed(&context.nodes, &queue);
     let add = Arc::clone(&queue);
     context.leases.on_version(move |lease| add.add(ObjectKey::new("", lease.metadata.name.clone())));
-    let (context, state) = (Arc::clone(context), Arc::new(State::default()));
+    let context = Arc::clone(context);
+    let state = Arc::new(State::default());
     Box::pin(async move {
         run::run(queue, "node_lifecycle", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&state), key)).await;
     })

@@ -217,7 +217,9 @@ mod tests {
 
     #[test]
     fn nodes_are_counted_once_a_second() {
-        let (some, mut limiter, mut counted) = (nodes("a", 3, 2), EvictionLimiter::default(), 0);
+        let some = nodes("a", 3, 2);
+        let mut limiter = EvictionLimiter::default();
+        let mut counted = 0;
         for (second, node) in [(9, 3), (9, 4), (9, 3), (10, 4)] {
             let all = || {
                 counted += 1;

@@ -110,7 +110,8 @@ impl<'a> Snapshot<'a> {
         }
         let family = family(&address);
         let finding = |event, act| {
-            let (service, about) = ((meta.namespace.clone(), meta.name.clone()), reference(meta, SERVICES));
+            let service = (meta.namespace.clone(), meta.name.clone());
+            let about = reference(meta, SERVICES);
             Some(Finding { address: parsed.to_string(), service, about, event, act })
         };
         let networks = self.networks.iter().flat_map(|network| &network.spec.cidrs);
@@ -135,7 +136,8 @@ impl<'a> Snapshot<'a> {
                     finding(Some(("ClusterIPAlreadyAllocated", words)), Repair::Nothing)
                 }
                 _ => {
-                    let (namespace, name) = (&meta.namespace, &meta.name);
+                    let namespace = &meta.namespace;
+                    let name = &meta.name;
                     let words = format!(
                         "the ClusterIP [{family}]: {address} for Service {namespace}/{name} has a wrong reference; repairing"
                     );
@@ -149,7 +151,8 @@ impl<'a> Snapshot<'a> {
 
     /// Checks for an allocator-managed IPAddress that no Service uses.
     fn of_address(&self, address: &IpAddress) -> Option<Finding> {
-        let (meta, parent) = (&address.metadata, &address.spec.parent_ref);
+        let meta = &address.metadata;
+        let parent = &address.spec.parent_ref;
         if meta.label(MANAGED_BY) != ALLOCATOR {
             return None;
         }
@@ -157,8 +160,10 @@ impl<'a> Snapshot<'a> {
             // A Service uses the address. `of_service` checks that the IPAddress refers to the right Service.
             return None;
         }
-        let (name, age) = (&meta.name, seconds(meta, self.now));
-        let (namespace, service) = (&parent.namespace, &parent.name);
+        let name = &meta.name;
+        let age = seconds(meta, self.now);
+        let namespace = &parent.namespace;
+        let service = &parent.name;
         let (reason, words, grace) = if !parent.group.is_empty() || parent.resource != "services" {
             let words = format!("IPAddress {name} appears to have been modified, not referencing a Service: cleaning up");
             ("IPAddressNotAllocated", words, 0)
@@ -183,7 +188,8 @@ impl<'a> Snapshot<'a> {
 pub async fn run(context: Arc<Context>) {
     loop {
         tokio::time::sleep(PERIOD).await;
-        let (services, addresses) = (context.services.list(), context.ip_addresses.list());
+        let services = context.services.list();
+        let addresses = context.ip_addresses.list();
         let networks = context.service_cidrs.list();
         for finding in Snapshot::new(&services, &addresses, &networks, Timestamp::now()).findings() {
             tracing::warn!(?finding, "IPAddresses and Services are inconsistent");
@@ -203,7 +209,8 @@ pub async fn run(context: Arc<Context>) {
 }
 
 async fn act(context: &Context, finding: &Finding) -> Result<(), Error> {
-    let (client, address) = (context.client(), finding.address.as_str());
+    let client = context.client();
+    let address = finding.address.as_str();
     let delete =
         async |uid: &String| ignore_not_found(client.delete(IP_ADDRESSES, "", address, &DeleteOptions::with_uid(uid)).await);
     let create = async || {

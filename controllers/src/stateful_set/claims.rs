@@ -117,7 +117,8 @@ pub fn has_other_controller(set: &StatefulSet, pod: &Pod, claim: &Meta) -> bool 
 
 /// A PVC's desired owner references; `None` if they are already correct or must be left alone.
 pub fn owners(set: &StatefulSet, pod: &Pod, claim: &Meta) -> Option<Vec<OwnerReference>> {
-    let (set_meta, pod_meta) = (&set.metadata, &pod.metadata);
+    let set_meta = &set.metadata;
+    let pod_meta = &pod.metadata;
     let ours = |owner: &OwnerReference| is_like(owner, "StatefulSet", set_meta) || is_like(owner, "Pod", pod_meta);
     let (own, mut others): (Vec<_>, Vec<_>) = claim.owner_references.iter().cloned().partition(ours);
     let stale = |owner: &OwnerReference| owner.uid != set_meta.uid && owner.uid != pod_meta.uid;
@@ -125,7 +126,8 @@ pub fn owners(set: &StatefulSet, pod: &Pod, claim: &Meta) -> Option<Vec<OwnerRef
         // The PVC belongs to an earlier set or pod with the same name, and will be garbage-collected with that owner.
         return None;
     }
-    let (deleted, scaled) = (set.spec.retention("whenDeleted") == "Delete", set.spec.retention("whenScaled") == "Delete");
+    let deleted = set.spec.retention("whenDeleted") == "Delete";
+    let scaled = set.spec.retention("whenScaled") == "Delete";
     let condemned = ordinal(&set_meta.name, &pod_meta.name).is_none_or(|number| !set.spec.has(number));
     if !has_other_controller(set, pod, claim) {
         if scaled && condemned {

@@ -311,7 +311,8 @@ async fn ensure_claims(context: &Context, set: &StatefulSet, owner: Owner<'_>, n
 
 /// Fixes a pod's identity labels and the owner references of its PVCs.
 async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Pod) -> Result<(), Error> {
-    let (client, meta) = (context.client(), &pod.metadata);
+    let client = context.client();
+    let meta = &pod.metadata;
     let Some(number) = plan::ordinal(&set.metadata.name, &meta.name) else { return Ok(()) };
     if meta.label(POD_NAME) != meta.name {
         let labels = json!({ POD_NAME: meta.name, POD_INDEX: number.to_string() });

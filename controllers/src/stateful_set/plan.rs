@@ -233,7 +233,8 @@ fn update(seen: &Observed<'_>, plan: &mut Plan, wanted: &BTreeMap<i64, Option<Ar
 
 /// Groups actions into concurrent batches. A batch runs only if all earlier ones succeeded.
 pub fn batches(actions: Vec<Action>, parallel: bool) -> Vec<Vec<Action>> {
-    let (mut all, mut size) = (Vec::<Vec<Action>>::new(), 1_usize);
+    let mut all = Vec::<Vec<Action>>::new();
+    let mut size = 1_usize;
     for action in actions {
         // Deleting a pod garbage-collects the PVCs that it owns, so their owners must be fixed first.
         let waits =

@@ -14,7 +14,11 @@ pub fn status<'a>(
     collisions: i64,
     now: Timestamp,
 ) -> Value {
-    let (mut replicas, mut ready, mut available, mut old, mut new) = (0, 0, 0, 0, 0);
+    let mut replicas = 0;
+    let mut ready = 0;
+    let mut available = 0;
+    let mut old = 0;
+    let mut new = 0;
     for pod in pods {
         replicas += 1;
         if pod.status.phase == "Running" && pod.is_ready() {

@@ -186,7 +186,8 @@ fn claim_owners_match_retention_policy() {
         let policy = json!({"whenDeleted": deleted, "whenScaled": scaled});
         set(1, json!({"volumeClaimTemplates": template, "persistentVolumeClaimRetentionPolicy": policy}))
     };
-    let (kept, condemned) = (pod("0:a+"), pod("1:a+"));
+    let kept = pod("0:a+");
+    let condemned = pod("1:a+");
     let uids =
         |owners: Option<Vec<OwnerReference>>| owners.map(|owners| owners.into_iter().map(|owner| owner.uid).collect::<Vec<_>>());
     let owned = |uids: Vec<&str>| Some(uids.into_iter().map(str::to_owned).collect::<Vec<_>>());
@@ -393,7 +394,8 @@ async fn deleted_set_does_not_adopt_orphaned_claim() {
     let [mut pod, mut claim] = pod_with_claim("web-0");
     pod["metadata"]["labels"][REVISION_HASH] = json!("web-a");
     claim["metadata"]["ownerReferences"] = json!([]);
-    let (objects, path) = (vec![set, revision, pod, claim], "/api/v1/namespaces/n/persistentvolumeclaims/data-web-0");
+    let objects = vec![set, revision, pod, claim];
+    let path = "/api/v1/namespaces/n/persistentvolumeclaims/data-web-0";
     assert_eq!(request_count(objects.clone(), vec![(SET_PATH, deleted(parallel(1)))], path).await, 0);
     assert_ne!(request_count(objects, Vec::new(), path).await, 0);
 }
@@ -403,8 +405,10 @@ async fn pod_deletion_waits_for_cache_to_reflect_new_claim_owner() {
     let [pod, mut claim] = pod_with_claim("web-0");
     claim["metadata"]["resourceVersion"] = json!("1");
     let lagging = vec![("/api/v1/persistentvolumeclaims", crate::testing::frozen(std::slice::from_ref(&claim)))];
-    let (objects, moment) = ([claim, pod, parallel(1)], std::time::Duration::from_secs(3));
-    let (of_claim, of_pod) = ("/api/v1/namespaces/n/persistentvolumeclaims/data-web-0", "/api/v1/namespaces/n/pods/web-0");
+    let objects = [claim, pod, parallel(1)];
+    let moment = std::time::Duration::from_secs(3);
+    let of_claim = "/api/v1/namespaces/n/persistentvolumeclaims/data-web-0";
+    let of_pod = "/api/v1/namespaces/n/pods/web-0";
     for (documents, path, is_enabled) in [(lagging.clone(), of_claim, true), (lagging, of_pod, false), (Vec::new(), of_pod, true)]
     {
         let times = crate::testing::requests_within(&[super::start], objects.clone(), documents, moment, path).await;

@@ -55,7 +55,8 @@ mod tests {
             serde_json::from_value(json!({"status": status})).unwrap()
         };
         let pods: Vec<Pod> = states.chars().map(pod).collect();
-        let (mut budget, mut count) = (Budget::new(pods.iter(), Some(replicas)), 0);
+        let mut budget = Budget::new(pods.iter(), Some(replicas));
+        let mut count = 0;
         for pod in &pods {
             if budget.allows(pod, 0.5) {
                 budget.spend(pod);

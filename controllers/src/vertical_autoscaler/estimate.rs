@@ -35,7 +35,8 @@ pub fn recommend(history: &History, spec: &Spec, settings: &Settings) -> Vec<Rec
 /// Estimates a container's lower bound, target and upper bound. `containers` is the number of containers that share the per-pod
 /// minimum.
 fn estimate(usage: &Usage, resource: Resource, containers: usize, settings: &Settings) -> Option<[i64; 3]> {
-    let (own, histogram) = (settings.of(resource), usage.histogram(resource, settings));
+    let own = settings.of(resource);
+    let histogram = usage.histogram(resource, settings);
     let confidence = confidence(usage, own);
     let estimate = |percentile: f64, factor: f64| {
         let amount = histogram.percentile(percentile)? * bucket_unit(resource) * (1.0 + settings.margin_fraction) * factor;
@@ -148,7 +149,8 @@ mod tests {
             json!({"referenceTimestamp": "2027-01-01T00:00:00Z", "totalWeight": 3e9, "bucketWeights": weights})
         };
         let status = |version: &str, bucket: &str| {
-            let (cpu, memory) = (histogram(bucket), json!({"referenceTimestamp": null}));
+            let cpu = histogram(bucket);
+            let memory = json!({"referenceTimestamp": null});
             json!({"version": version, "totalSamplesCount": 9, "cpuHistogram": cpu, "memoryHistogram": memory})
         };
         let usage = checkpoint::restore(&status("v3", "25"), minute(0)).unwrap();

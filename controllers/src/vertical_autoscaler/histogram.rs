@@ -55,7 +55,8 @@ impl Histogram {
 
     /// The upper boundary of the bucket that contains `percentile`, a fraction from 0 to 1. `None` if the histogram is empty.
     pub fn percentile(&self, percentile: f64) -> Option<f64> {
-        let (threshold, mut sum) = (self.total() * percentile, 0.0);
+        let threshold = self.total() * percentile;
+        let mut sum = 0.0;
         let (bucket, _) = self.weights.iter().find(|(_, weight)| {
             sum += **weight;
             sum >= threshold

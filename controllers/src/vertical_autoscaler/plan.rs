@@ -242,12 +242,14 @@ mod tests {
 
     #[test]
     fn pod_is_updated_if_out_of_bounds_or_old_and_drifted_or_oom_killed_early() {
-        let (new, old) = (json!({"startTime": NOW}), json!({"startTime": "2027-01-01T00:00:00Z"}));
+        let new = json!({"startTime": NOW});
+        let old = json!({"startTime": "2027-01-01T00:00:00Z"});
         let killed = |start: &str| {
             let exit = json!({"reason": "OOMKilled", "startedAt": start, "finishedAt": NOW});
             json!({"containerStatuses": [{"name": "a", "lastState": {"terminated": exit}}]})
         };
-        let (early, late) = (killed("2027-01-01T23:55:00Z"), killed("2027-01-01T23:00:00Z"));
+        let early = killed("2027-01-01T23:55:00Z");
+        let late = killed("2027-01-01T23:00:00Z");
         for (memory, status, is_due) in [
             ("50Mi", &new, true),
             ("500Mi", &new, true),
@@ -289,7 +291,8 @@ mod tests {
 
     #[test]
     fn memory_update_does_not_lower_cpu_request_that_is_within_bounds() {
-        let (target, upper) = (json!({"cpu": "25m", "memory": "250Mi"}), json!({"cpu": "9", "memory": "9Gi"}));
+        let target = json!({"cpu": "25m", "memory": "250Mi"});
+        let upper = json!({"cpu": "9", "memory": "9Gi"});
         let recommendation = json!({"containerName": "a", "lowerBound": target, "target": target, "upperBound": upper});
         let status = json!({"recommendation": {"containerRecommendations": [recommendation]}});
         let container = json!({"name": "a", "resources": {"requests": {"cpu": "500m", "memory": "64Mi"}}});

@@ -60,8 +60,11 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
         controller.warnings.lock().remove(&key);
         return Ok(None);
     };
-    let (context, settings, spec) = (&controller.context, &controller.settings, &autoscaler.spec);
-    let (standby, conflict) = (controller.standby.reason(), conflict(&controller, &autoscaler));
+    let context = &controller.context;
+    let settings = &controller.settings;
+    let spec = &autoscaler.spec;
+    let standby = controller.standby.reason();
+    let conflict = conflict(&controller, &autoscaler);
     match (&standby, &conflict) {
         (Some(reason), _) => controller.warn(&autoscaler, "Standby", reason.clone()),
         (None, Some(conflict)) => controller.warn(&autoscaler, CONFLICT, conflict.clone()),
@@ -146,7 +149,8 @@ fn observations(pods: &[Arc<Pod>], metrics: &[PodMetrics]) -> Vec<Observation> {
 
 /// Describes a HorizontalPodAutoscaler that scales the same workload on a resource whose requests this autoscaler changes.
 fn conflict(controller: &Controller, autoscaler: &Autoscaler) -> Option<String> {
-    let (spec, target) = (&autoscaler.spec, &autoscaler.spec.target_ref);
+    let spec = &autoscaler.spec;
+    let target = &autoscaler.spec.target_ref;
     if spec.update_policy.update_mode == UpdateMode::Off {
         return None;
     }
@@ -156,7 +160,8 @@ fn conflict(controller: &Controller, autoscaler: &Autoscaler) -> Option<String> 
         own.flat_map(|one| one.target.entries()).any(|(scaled, _)| scaled.name() == resource)
     };
     controller.context.autoscalers.in_namespace(&autoscaler.metadata.namespace).iter().find_map(|horizontal| {
-        let (name, other) = (&horizontal.metadata.name, &horizontal.spec.scale_target_ref);
+        let name = &horizontal.metadata.name;
+        let other = &horizontal.spec.scale_target_ref;
         let metrics = horizontal.spec.metrics.iter().filter(|_| other.kind == target.kind && other.name == target.name);
         let mut metrics = metrics.filter_map(|metric| metric.resource.as_ref().or(metric.container_resource.as_ref()));
         let resource = &metrics.find(|metric| is_scaled(&metric.container, &metric.name))?.name;
@@ -194,7 +199,9 @@ fn status(
 }
 
 async fn read_checkpoints(controller: &Controller, autoscaler: &Autoscaler) -> Result<History, Error> {
-    let (mut history, metadata, now) = (History::new(), &autoscaler.metadata, Timestamp::now());
+    let mut history = History::new();
+    let metadata = &autoscaler.metadata;
+    let now = Timestamp::now();
     let restore = |stored: Checkpoint| {
         // The garbage collector is about to delete the checkpoints of a previous autoscaler of this name.
         let is_stale = stored.metadata.owner_references.iter().any(|owner| owner.uid != metadata.uid);
@@ -224,8 +231,10 @@ async fn write_checkpoint(
     container: &str,
     status: Option<Value>,
 ) -> Result<(), Error> {
-    let (client, metadata) = (controller.context.client(), &autoscaler.metadata);
-    let (namespace, name) = (&metadata.namespace, format!("{}-{container}", metadata.name));
+    let client = controller.context.client();
+    let metadata = &autoscaler.metadata;
+    let namespace = &metadata.namespace;
+    let name = format!("{}-{container}", metadata.name);
     let Some(status) = status else {
         return ignore_not_found(client.delete(CHECKPOINTS, namespace, &name, &DeleteOptions::default()).await);
     };

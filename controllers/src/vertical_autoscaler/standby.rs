@@ -30,7 +30,8 @@ impl Standby {
     pub fn watch(context: &Context, queue: &Queue) -> Arc<Self> {
         let standby = Arc::new(Self::default());
         queue.add(ObjectKey::default());
-        let (state, queue) = (Arc::clone(&standby), Arc::clone(queue));
+        let state = Arc::clone(&standby);
+        let queue = Arc::clone(queue);
         context.deployments.on_change(move |change| {
             let is_component = change.new.as_deref().is_some_and(is_upstream_component);
             let mut deployments = state.0.lock();
@@ -69,7 +70,8 @@ fn recommender_name(container: &Value) -> Option<&str> {
 
 /// Creates, updates or deletes the standby ConfigMap.
 pub(super) async fn reconcile(controller: Arc<Controller>, _: ObjectKey) -> Reconciled {
-    let (client, (namespace, name)) = (controller.context.client(), STANDBY_CONFIG_MAP);
+    let client = controller.context.client();
+    let (namespace, name) = STANDBY_CONFIG_MAP;
     let current = match client.get::<Value>(CONFIG_MAPS, namespace, name).await {
         Err(error) if error.is_not_found() => None,
         result => Some(result?),

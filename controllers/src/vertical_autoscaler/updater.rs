@@ -54,7 +54,8 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
         controller.evictions.lock().remove(&key);
         return Ok(None);
     };
-    let (settings, client) = (&controller.settings, controller.context.client());
+    let settings = &controller.settings;
+    let client = controller.context.client();
     let is_updating = !matches!(autoscaler.spec.update_policy.update_mode, UpdateMode::Off | UpdateMode::Initial);
     if is_updating && controller.standby.reason().is_none() && validation::validate(&autoscaler.spec).is_empty() {
         let pods = controlled_pods(&controller, &autoscaler).await?;
@@ -85,7 +86,8 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
 /// The active pods of this autoscaler's target, excluding pods that an older autoscaler controls. Bypasses the cache, so that the
 /// previous round's evictions are reflected.
 async fn controlled_pods(controller: &Controller, autoscaler: &Autoscaler) -> Result<Vec<Pod>, Error> {
-    let (context, metadata) = (&controller.context, &autoscaler.metadata);
+    let context = &controller.context;
+    let metadata = &autoscaler.metadata;
     let cached = pods::of_target(context, autoscaler);
     if cached.is_empty() {
         return Ok(Vec::new());
@@ -150,7 +152,8 @@ impl Round<'_> {
         let containers: Vec<Value> = pod.spec.containers.iter().map(|container| json!({ "name": container.name })).collect();
         let mut patch = json!({ "metadata": { "uid": pod.metadata.uid }, "spec": { "containers": containers } });
         sizing::apply(&mut patch, &update.sizes);
-        let (client, metadata) = (self.controller.context.client(), &pod.metadata);
+        let client = self.controller.context.client();
+        let metadata = &pod.metadata;
         match client.patch::<()>(PODS, &metadata.namespace, &metadata.name, Some("resize"), Patch::Strategic(patch)).await {
             Ok(_) => {
                 if restarts {
@@ -170,7 +173,8 @@ impl Round<'_> {
     }
 
     async fn evict(&mut self, update: &Update<'_>) -> Result<(), Error> {
-        let (pod, name) = (update.pod, &update.pod.metadata.name);
+        let pod = update.pod;
+        let name = &update.pod.metadata.name;
         if let Some(replacement) = self.unsized_replacement.clone() {
             let causes = "check the VerticalPodAutoscaler admission plugin, mutating webhooks and quotas";
             self.warn("EvictionsPaused", format!("The new Pod {replacement} did not get the recommended resources; {causes}"));
@@ -209,7 +213,8 @@ impl Round<'_> {
     /// Charges the quotas for the replacement pod's full resources, because the evicted pod still counts towards quota until it
     /// has terminated.
     async fn charge_replacement(&mut self, update: &Update<'_>) -> Result<Result<(), String>, Error> {
-        let (client, metadata) = (self.controller.context.client(), &update.pod.metadata);
+        let client = self.controller.context.client();
+        let metadata = &update.pod.metadata;
         if self.quotas.is_none() {
             self.quotas = Some(client.list(RESOURCE_QUOTAS, &metadata.namespace, &ListParams::default()).await?.items);
         }
@@ -225,10 +230,12 @@ impl Round<'_> {
     }
 
     fn may_disrupt(&mut self, pod: &Pod) -> bool {
-        let (budget, settings) = (*self.budget(pod), &self.controller.settings);
+        let budget = *self.budget(pod);
+        let settings = &self.controller.settings;
         let required = self.autoscaler.spec.update_policy.min_replicas.unwrap_or(settings.min_replicas);
         if pod.is_running() && budget.live < required {
-            let (name, live) = (&pod.metadata.name, budget.live);
+            let name = &pod.metadata.name;
+            let live = budget.live;
             let message =
                 format!("Pod {name} is not updated: {live} replicas are live, but updatePolicy.minReplicas is {required}");
             self.warn("TooFewReplicas", message);

@@ -37,12 +37,14 @@ const REQUEUE_DELAY: Duration = Duration::from_secs(60);
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("persistentvolume_binder");
     run::enqueue_changed(&context.claims, &queue);
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     // Enqueue only the claims that this volume could satisfy, because thousands of unrelated claims may be pending.
     context.volumes.on_version(move |volume| match &volume.spec.claim_ref {
         Some(claim) => add.add(ObjectKey::new(claim.namespace.clone(), claim.name.clone())),
         None => {
-            let (claims, classes) = (all.claims.list(), all.storage_classes.list());
+            let claims = all.claims.list();
+            let classes = all.storage_classes.list();
             // Matching on `volumeName` also selects a Lost claim, which is bound again if its volume reappears.
             let waits = |claim: &&Arc<Claim>| {
                 claim.spec.volume_name == volume.metadata.name || !claim.metadata.annotations.contains_key(BIND_COMPLETED)
@@ -51,7 +53,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             waiting.for_each(|claim| add.add(claim.metadata.key()));
         }
     });
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     context.storage_classes.on_version(move |class| {
         let claims = all.claims.list();
         // Also enqueue claims without a class, because the changed class may be their default.
@@ -68,7 +71,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             all.recorder.by("volume_expand").event(&object, EventType::Normal, "ExternalExpanding", words);
         }
     });
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     // A `WaitForFirstConsumer` claim gets an event that names its unscheduled pods.
     context.pods.on_change(move |change| {
         let waits = |claim: &ObjectKey| {
@@ -77,7 +81,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         let first = change.new.iter().filter(|pod| change.old.is_none() && pod.spec.node_name.is_empty());
         first.flat_map(|pod| pod.claims()).filter(waits).for_each(|claim| add.add(claim));
     });
-    let (context, taken) = (Arc::clone(context), Arc::<Taken>::default());
+    let context = Arc::clone(context);
+    let taken = Arc::<Taken>::default();
     Box::pin(async move {
         run::run(queue, "persistentvolume_binder", cancel, move |key| {
             reconcile_claim(Arc::clone(&context), Arc::clone(&taken), key)
@@ -122,7 +127,8 @@ fn decide<'a>(context: &Context, claim: &Claim, taken: &'a Taken) -> (ClaimStep,
 pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("persistentvolume_phase");
     run::enqueue_changed(&context.volumes, &queue);
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     context.claims.on_version(move |claim| {
         let meta = &claim.metadata;
         if !claim.spec.volume_name.is_empty() {
@@ -228,7 +234,8 @@ async fn unbound(context: &Context, claim: &Claim, phase: &str) -> Result<(), Er
 
 /// Writes the binding to the volume before the claim, so that two claims never get the same volume.
 async fn bind(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), Error> {
-    let (client, meta) = (context.client(), &claim.metadata);
+    let client = context.client();
+    let meta = &claim.metadata;
     let name = &volume.metadata.name;
     let held = volume.spec.claim_ref.as_ref();
     if held.is_none_or(|held| held.uid != meta.uid) {

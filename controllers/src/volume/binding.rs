@@ -110,7 +110,8 @@ fn class_of(claim: &Claim) -> &str {
 
 /// All reasons why a volume cannot be bound to a claim.
 fn mismatches(volume: &Volume, claim: &Claim) -> impl Iterator<Item = Mismatch> + use<> {
-    let (have, want) = (&volume.spec, &claim.spec);
+    let have = &volume.spec;
+    let want = &claim.spec;
     let attributes = [&have.volume_attributes_class_name, &want.volume_attributes_class_name];
     let [attributes, wanted_attributes] = attributes.map(|class| class.as_deref().unwrap_or_default());
     let all = [
@@ -157,7 +158,8 @@ fn best<'a>(claim: &Claim, volumes: impl Iterator<Item = &'a Volume>) -> Option<
         None => is_free_for(volume, claim),
     };
     volumes.filter(fits).min_by_key(|volume| {
-        let (modes, size) = (volume.spec.access_modes.len(), quantity(&volume.spec.capacity));
+        let modes = volume.spec.access_modes.len();
+        let size = quantity(&volume.spec.capacity);
         (volume.spec.claim_ref.is_none(), modes, size, volume.metadata.name.clone())
     })
 }
@@ -319,8 +321,10 @@ mod tests {
 
     #[test]
     fn unbound_volume_affects_only_claims_that_can_bind_to_it() {
-        let (now, late) = (class("Immediate", "x/y"), class("WaitForFirstConsumer", "x/y"));
-        let (free, small) = (volume("v", "2Gi", Value::Null), volume("v", "1Gi", Value::Null));
+        let now = class("Immediate", "x/y");
+        let late = class("WaitForFirstConsumer", "x/y");
+        let free = volume("v", "2Gi", Value::Null);
+        let small = volume("v", "1Gi", Value::Null);
         let waiting = claim(json!({}), json!({}));
         assert!(affects_claim(&free, &waiting, &now));
         assert!(!affects_claim(&small, &waiting, &now), "too small");
@@ -438,8 +442,9 @@ mod tests {
     fn volume_phase_reflects_its_claim_and_reclaim_policy() {
         let bound = claim(json!({"volumeName": "v"}), json!({}));
         let elsewhere = claim(json!({"volumeName": "w"}), json!({}));
-        let (free, kept, taken) =
-            (volume("v", "1Gi", Value::Null), volume("v", "1Gi", reference("")), volume("v", "1Gi", reference("u")));
+        let free = volume("v", "1Gi", Value::Null);
+        let kept = volume("v", "1Gi", reference(""));
+        let taken = volume("v", "1Gi", reference("u"));
         let phase = |phase| VolumeStep::Phase(phase, None);
         assert_eq!(volume_step(&free, None), VolumeStep::Keep);
         assert_eq!(volume_step(&kept, Some(&bound)), VolumeStep::Keep);

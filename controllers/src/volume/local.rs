@@ -55,7 +55,8 @@ pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
 pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("local_volume_deleter");
     run::enqueue_changed(&context.volumes, &queue);
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     context.claims.on_version(move |claim| {
         all.volumes.for_claim(&claim.metadata).iter().for_each(|volume| add.add(volume.metadata.key()));
     });
@@ -64,7 +65,8 @@ pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) ->
 
 /// Builds the PV for a claim, without its path. The error explains why the claim is unsupported.
 fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value, String> {
-    let (meta, spec) = (&claim.metadata, &claim.spec);
+    let meta = &claim.metadata;
+    let spec = &claim.spec;
     if let Some(mode) = spec.access_modes.iter().find(|mode| !ACCESS_MODES.contains(&mode.as_str())) {
         return Err(format!("a local directory cannot be mounted {mode}, only {}", ACCESS_MODES.join(" or ")));
     }
@@ -122,7 +124,8 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if let Some(volume) = context.volumes.get("", &claim.spec.volume_name) {
         return grow(&context, &claim, &volume).await.map(|()| None);
     }
-    let (meta, name) = (&claim.metadata, format!("pvc-{}", claim.metadata.uid));
+    let meta = &claim.metadata;
+    let name = format!("pvc-{}", claim.metadata.uid);
     let is_waiting = meta.annotation(PROVISIONER[0]) == NAME && claim.spec.volume_name.is_empty() && !meta.is_deleted();
     let class = claim.spec.storage_class_name.as_deref().and_then(|class| context.storage_classes.get("", class));
     let Some(class) = class.filter(|_| is_waiting && context.volumes.get("", &name).is_none()) else { return Ok(None) };
@@ -218,7 +221,8 @@ enum Step {
 }
 
 fn step(volume: &Volume) -> Step {
-    let (meta, phase) = (&volume.metadata, &volume.status["phase"]);
+    let meta = &volume.metadata;
+    let phase = &volume.status["phase"];
     let is_passing = volume.spec.persistent_volume_reclaim_policy == "Delete";
     match meta.is_deleted() {
         _ if meta.annotation(PROVISIONED_BY) != NAME => Step::Keep,
@@ -257,7 +261,8 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
 }
 
 async fn delete_directory(context: &VolumeContext, volume: &Volume) -> Result<(), Error> {
-    let (meta, node) = (&volume.metadata, volume.metadata.annotation(NODE_ANNOTATION));
+    let meta = &volume.metadata;
+    let node = volume.metadata.annotation(NODE_ANNOTATION);
     if context.nodes.get("", node).is_none_or(|node| is_simulated(&node)) {
         // The node has left the cluster or is simulated, so there is no directory to delete.
         return Ok(());

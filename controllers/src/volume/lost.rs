@@ -39,7 +39,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("lost_volume");
     run::enqueue_changed(&context.volumes, &queue);
-    let (shared, add) = (Arc::clone(context), Arc::clone(&queue));
+    let shared = Arc::clone(context);
+    let add = Arc::clone(&queue);
     context.nodes.on_change(move |change| {
         if change.old.as_deref().map(is_ready) == change.new.as_deref().map(is_ready) {
             return;

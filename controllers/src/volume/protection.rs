@@ -99,7 +99,8 @@ pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
             add.add(of(&claim.metadata.namespace));
         }
     });
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     context.pods.on_version(move |pod| {
         let mut claims = pod.claims().filter_map(|claim| all.claims.get(&claim.namespace, &claim.name));
         if claims.any(|claim| wants_work(&claim)) {
@@ -110,7 +111,8 @@ pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
 }
 
 async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let (mut changes, mut again) = (Vec::new(), None);
+    let mut changes = Vec::new();
+    let mut again = None;
     for claim in context.claims.in_namespace(&key.namespace) {
         let meta = &claim.metadata;
         let in_use = meta.is_deleted() && context.pods.with_claim(meta).iter().any(|pod| holds(pod, meta));
@@ -200,7 +202,8 @@ pub fn start_ephemeral(context: &Arc<Context>, cancel: CancellationToken) -> Box
         let asking = |pod: &&Arc<Pod>| pod.spec.volumes.iter().any(|volume| volume.ephemeral.is_some());
         change.new.iter().filter(asking).for_each(|pod| add.add(pod.metadata.key()));
     });
-    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    let all = Arc::clone(context);
+    let add = Arc::clone(&queue);
     // A deleted claim may have to be recreated for its pod, or may have freed a name that a pod needs.
     context.claims.on_change(move |change| {
         if let Some(claim) = change.old.as_ref().filter(|_| change.new.is_none()) {

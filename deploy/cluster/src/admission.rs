@@ -66,7 +66,8 @@ pub struct Owners<'a> {
 
 /// Checks that the requested node name is available to this machine.
 pub fn check_name(node: &NodeIdentity, role: Role, owners: &Owners<'_>, now: Timestamp) -> Result<()> {
-    let (name, address) = (&node.name, node.addresses[0]);
+    let name = &node.name;
+    let address = node.addresses[0];
     if role == Role::Server && replaced_member(name, address, owners.members)?.is_some() {
         return Ok(());
     }
@@ -106,7 +107,8 @@ pub fn check_renewal(record: &NodeRecord, node_exists: bool, now: Timestamp) -> 
 pub fn replaced_member<'a>(name: &str, address: IpAddr, members: &'a [Member]) -> Result<Option<&'a Member>> {
     let mut replaced = None;
     for member in members {
-        let (other, at) = (&member.name, member.peer.ip());
+        let other = &member.name;
+        let at = member.peer.ip();
         match (other == name, at == address) {
             (true, false) => bail!(
                 "the name {name} belongs to the server at {at}; choose another with --node-name, or if that server is gone, \
@@ -137,7 +139,8 @@ mod tests {
     }
 
     fn record(role: Role, last: u8) -> NodeRecord {
-        let (name, secret_hash) = ("a".to_owned(), token::hash("owner"));
+        let name = "a".to_owned();
+        let secret_hash = token::hash("owner");
         NodeRecord { name, role, address: ip(last), joined: at(0), expires: None, rotation: String::new(), secret_hash }
     }
 
@@ -168,7 +171,9 @@ mod tests {
     #[test]
     fn node_name_is_granted_only_to_its_owner_or_if_free() {
         use Role::{Agent, Server};
-        let (agent, joining, lost) = (record(Agent, 2), record(Server, 2), record(Server, 1));
+        let agent = record(Agent, 2);
+        let joining = record(Server, 2);
+        let lost = record(Server, 1);
         let server = NodeRecord { expires: Some(at(99)), ..joining.clone() };
         // The machine is at address 1 and requests the name `a`.
         let cases = [

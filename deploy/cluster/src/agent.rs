@@ -94,7 +94,8 @@ impl Identity {
     pub(super) fn new(state: State, pki: &std::path::Path, servers: Vec<String>) -> Result<Self> {
         let cluster_dns = state.settings.cluster_dns()?;
         let Settings { cluster_cidr, cluster_domain, .. } = state.settings;
-        let (ca, certificate) = (pki.join("ca.crt"), certificates::paths(pki, CERTIFICATE));
+        let ca = pki.join("ca.crt");
+        let certificate = certificates::paths(pki, CERTIFICATE);
         Ok(Self {
             name: state.name,
             addresses: state.addresses,
@@ -139,7 +140,8 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
     machine::check_can_run_pods()?;
     let lock = machine::lock_directory(&options.data_dir)?;
     machine::check_ports(&[(Ipv4Addr::UNSPECIFIED.into(), options.kubelet_port, "kubelet")])?;
-    let (pki, stored) = (options.data_dir.join("pki"), State::read(&options.data_dir)?);
+    let pki = options.data_dir.join("pki");
+    let stored = State::read(&options.data_dir)?;
     let local = machine::local_addresses()?;
     let addresses = match &stored {
         _ if !options.addresses.is_empty() => options.addresses.clone(),
@@ -231,7 +233,8 @@ impl Enrolled {
         let _firewall = AbortOnDropHandle::new(tokio::spawn(firewall::run(options.cluster_cidr.clone())));
         let (rotation_sender, rotation) = watch::channel(None);
         let (renewal_sender, renewal) = watch::channel(None);
-        let (stop, mut has_moved) = (cancel.child_token(), false);
+        let stop = cancel.child_token();
+        let mut has_moved = false;
         let stop_after_move = async {
             self.wait_for_new_address().await;
             has_moved = true;
@@ -375,7 +378,8 @@ impl Enrolled {
         let _guard = self.renewing.lock().await;
         let tls = join_client::trusting(&files::read_text(&self.pki.join("ca.crt"))?)?;
         let (node, key) = identity(&self.options, name.clone(), &self.addresses)?;
-        let (mut last_error, mut refusal) = (anyhow!("no server is known"), None);
+        let mut last_error = anyhow!("no server is known");
+        let mut refusal = None;
         for server in self.servers() {
             let rotation = match join_client::renew(&server, &tls, &node).await {
                 Ok(Issued { certificate, rotation }) => {

@@ -15,7 +15,8 @@ pub fn join(body: &[u8], settings: &Settings) -> Result<()> {
     settings.check(&request.settings)?;
     machine::check_name(&node.name)?;
     admission::check_addresses(&node.addresses, &[], settings)?;
-    let (user, now) = (certificates::node_user(&node.name), SystemTime::now());
+    let user = certificates::node_user(&node.name);
+    let now = SystemTime::now();
     let leaf = certificates::node_leaf(&user, &node.addresses);
     CA.as_ref().context("generate a CA")?.issue(&leaf, &node.public_key, now, now).map(drop)
 }

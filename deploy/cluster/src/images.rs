@@ -105,7 +105,8 @@ pub async fn list_pods(client: Client, field_selector: String) -> Result<Vec<Val
 /// directory next to the agent's directory.
 pub(crate) fn node_client(data_dir: &Path) -> Result<(Client, String)> {
     let directory = if State::read(data_dir)?.is_some() { data_dir.to_owned() } else { data_dir.join("../server") };
-    let (state, pki) = (State::read(&directory)?.context("the agent has not joined with a token")?, directory.join("pki"));
+    let state = State::read(&directory)?.context("the agent has not joined with a token")?;
+    let pki = directory.join("pki");
     let config = HttpsConfig {
         servers: state.servers.iter().map(|server| protocol::url(*server, state.settings.api_port)).collect(),
         authority_pem: files::read_text(&pki.join("ca.crt"))?,

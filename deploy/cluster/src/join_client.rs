@@ -167,7 +167,8 @@ pub(super) async fn renew(server: &ServerUrl, tls: &Arc<ClientConfig>, node: &No
 }
 
 async fn retry<T, F: Future<Output = Result<T, CallError>>>(attempt: impl Fn() -> F) -> Result<T, CallError> {
-    let (start, mut logged) = (Instant::now(), String::new());
+    let start = Instant::now();
+    let mut logged = String::new();
     loop {
         let error = match attempt().await {
             Err(error @ CallError::Unreachable(_)) if start.elapsed() < UNREACHABLE_DEADLINE => error.to_string(),

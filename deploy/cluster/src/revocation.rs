@@ -113,8 +113,10 @@ mod tests {
 
     #[test]
     fn a_revoked_admin_certificate_is_reissued_once() {
-        let (directory, ca) = (tempfile::tempdir().unwrap(), kontiki_pki::Authority::generate("ca").unwrap());
-        let (path, earliest) = (directory.path().join("admin.crt"), Timestamp::from_second(1_800_000_000).unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let ca = kontiki_pki::Authority::generate("ca").unwrap();
+        let path = directory.path().join("admin.crt");
+        let earliest = Timestamp::from_second(1_800_000_000).unwrap();
         ca.sign(&admin_leaf()).unwrap().write(directory.path(), "admin").unwrap();
         reissue_admin(&path, &ca, earliest).unwrap().unwrap().write(directory.path(), "admin").unwrap();
         assert_eq!(Validity::of_file(&path).unwrap().not_before, earliest);

@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn a_token_pins_exactly_one_ca() {
-        let (own, other) = (ca(), ca());
+        let own = ca();
+        let other = ca();
         let token = Token::generate(&own).unwrap();
         assert!(token.pins(&own));
         assert!(!token.pins(&other) && !token.pins(&format!("{own}{other}")) && !token.pins(""));

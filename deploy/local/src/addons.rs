@@ -34,7 +34,8 @@ pub(super) fn needs_administrator(label: &str) -> bool {
 /// Adds the node labels that kubelets are not allowed to set at registration. An existing label keeps its value, which the user
 /// may have changed.
 pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
-    let (client, spec) = (services::client(paths, spec)?, spec.clone());
+    let client = services::client(paths, spec)?;
+    let spec = spec.clone();
     let labelled = link::reach(paths, async move || {
         for object in client.list::<Value>(NODES, "", &ListParams::default()).await?.items {
             let metadata = &object["metadata"];

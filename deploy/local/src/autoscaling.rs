@@ -91,7 +91,8 @@ async fn accept(service: &Arc<Service>, socket: &Path, connections: &mut JoinSet
         if connections.len() >= CONNECTIONS_MAX {
             connections.join_next().await;
         }
-        let ((mut stream, _), service) = (listener.accept().await?, Arc::clone(service));
+        let (mut stream, _) = listener.accept().await?;
+        let service = Arc::clone(service);
         connections.spawn(async move {
             let response = service.respond(&mut stream).await.map_err(|error| format!("{error:#}"));
             // The caller may have disconnected.

@@ -27,7 +27,8 @@ pub(crate) fn replace_revoked_administrator(paths: &Paths, spec: &ClusterSpec) -
         earliest = saved.earliest_not_before(ADMIN_USER).max(earliest);
     }
     let Some(earliest) = earliest else { return Ok(()) };
-    let (_lock, pki) = (lock::take(paths)?, paths.pki());
+    let _lock = lock::take(paths)?;
+    let pki = paths.pki();
     if let Some(pair) = revocation::reissue_admin(&pki.join("admin.crt"), &Authority::read(&pki, "ca")?, earliest)? {
         // After an interruption, a missing key is generated again, whereas a mismatched one would be kept.
         remove_if_exists(&pki.join("admin.key"))?;

@@ -157,7 +157,9 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
     let ingress = tokio::spawn(ingress::listen(paths.clone(), public.clone(), served.clone(), entrances.clone(), sender.clone()));
     let channels = service_ports::LinkChannels { connections: sender.clone(), udp_listeners: doors_sender };
     let service_ports = tokio::spawn(service_ports::listen(paths.clone(), entrances.clone(), channels, cancel.clone()));
-    let (spec, paths, stop) = (specs.borrow().clone(), paths.clone(), cancel.clone());
+    let spec = specs.borrow().clone();
+    let paths = paths.clone();
+    let stop = cancel.clone();
     let (places_sender, places) = watch::channel(Arc::new(Backends::of(&paths, &spec)));
     let link = tokio::task::spawn_blocking(move || {
         let result = link::reach(&paths.clone(), async move || {
@@ -363,8 +365,8 @@ mod tests {
 
     #[tokio::test]
     async fn connect_first_skips_backends_that_refuse() {
-        let (closed, open) =
-            (listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap(), listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap());
+        let closed = listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let open = listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let candidates = [&closed, &open].map(|listener| listener.local_addr().unwrap());
         drop(closed);
         assert_eq!(connect_first(candidates.to_vec()).await.unwrap().peer_addr().unwrap(), candidates[1]);

@@ -31,7 +31,8 @@ fn imported_list(paths: &Paths) -> PathBuf {
 
 /// Records the IDs of imported images, so that nodes added later also receive them.
 pub fn note_imported<'a>(paths: &Paths, ids: impl Iterator<Item = &'a str>) -> Result<()> {
-    let (path, lines) = (imported_list(paths), ids.flat_map(|id| [id, "\n"]).collect::<String>());
+    let path = imported_list(paths);
+    let lines = ids.flat_map(|id| [id, "\n"]).collect::<String>();
     // A cluster that was last started by version 0.1.0 has no layers directory.
     if !paths.layers().exists() {
         return Ok(());
@@ -46,8 +47,8 @@ pub fn note_imported<'a>(paths: &Paths, ids: impl Iterator<Item = &'a str>) -> R
 pub(super) fn copy_imported(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Result<()> {
     let copy = || {
         ImageStore::share_layers(&store(paths, node), &paths.layers())?;
-        let (target, list) =
-            (ImageStore::open(&store(paths, node))?, fs::read_to_string(imported_list(paths)).unwrap_or_default());
+        let target = ImageStore::open(&store(paths, node))?;
+        let list = fs::read_to_string(imported_list(paths)).unwrap_or_default();
         let mut missing: BTreeSet<&str> = list.lines().collect();
         for source in stores(paths, spec) {
             if missing.is_empty() {

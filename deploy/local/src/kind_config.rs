@@ -101,7 +101,8 @@ struct Translated {
 /// files that `extraMounts` provide.
 pub fn parse(text: &str) -> Result<KindCluster> {
     let mut file: File = yaml::single_document(text)?;
-    let (kind, api_version) = (file.kind.take().unwrap_or_default(), file.api_version.take().unwrap_or_default());
+    let kind = file.kind.take().unwrap_or_default();
+    let api_version = file.api_version.take().unwrap_or_default();
     ensure!(
         kind == "Cluster" && api_version == API_VERSION,
         "kind {kind:?}, apiVersion {api_version:?}: expected kind Cluster and apiVersion {API_VERSION}"
@@ -135,7 +136,8 @@ fn nodes(file: &mut File, wanted: &mut KindCluster, report: &mut Report) -> Vec<
     let listed = file.nodes.take().filter(|nodes| !nodes.is_empty()).unwrap_or_else(|| vec![None]);
     let mut nodes = Vec::new();
     for (index, node) in listed.into_iter().enumerate() {
-        let (node, field): (Node, _) = (node.unwrap_or_default(), format!("nodes[{index}]"));
+        let node: Node = node.unwrap_or_default();
+        let field: _ = format!("nodes[{index}]");
         let (role, count, limit) = match node.role.as_deref().unwrap_or_default() {
             "control-plane" | "" => (Role::Server, &mut wanted.servers, SERVERS_MAX),
             "worker" => (Role::Agent, &mut wanted.agents, AGENTS_MAX),

@@ -165,7 +165,8 @@ mod tests {
     #[ignore = "needs root"]
     fn symlink_and_file_owner_are_preserved() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, link) = (directory.path().join("dotfiles"), directory.path().join("config"));
+        let file = directory.path().join("dotfiles");
+        let link = directory.path().join("config");
         fs::write(&file, "kind: Config\n").unwrap();
         chown(&file, Some(1000), Some(1001)).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
@@ -211,7 +212,8 @@ mod tests {
     #[test]
     fn concurrent_directory_creation_succeeds() {
         let directory = tempfile::tempdir().unwrap();
-        let (start, owner) = (std::sync::Barrier::new(8), (geteuid().as_raw(), getegid().as_raw()));
+        let start = std::sync::Barrier::new(8);
+        let owner = (geteuid().as_raw(), getegid().as_raw());
         std::thread::scope(|scope| {
             for _ in 0..8 {
                 scope.spawn(|| {

@@ -185,7 +185,8 @@ pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -
         let pair = LinkVeth::new(&name, &far_name).build();
         handle.link().add(pair).execute().await.with_context(|| format!("create interface {name}"))?;
         let bridge = index_of(&handle, BRIDGE).await?;
-        let (near, far) = (index_of(&handle, &name).await?, index_of(&handle, &far_name).await?);
+        let near = index_of(&handle, &name).await?;
+        let far = index_of(&handle, &far_name).await?;
         let near = LinkUnspec::new_with_index(near).controller(bridge).up().build();
         handle.link().set(near).execute().await.context("attach to the bridge")?;
         let far = LinkUnspec::new_with_index(far)

@@ -161,7 +161,9 @@ impl Change {
     fn remove(&self, node: &Node, policy: Volumes, stop_timeout: Duration) -> Result<Vec<String>> {
         let Self { paths, lock, .. } = self;
         let remaining = self.spec.without_node(node)?;
-        let (server, name, address) = (self.ready_server(node)?, node.name.clone(), node.address.into());
+        let server = self.ready_server(node)?;
+        let name = node.name.clone();
+        let address = node.address.into();
         let volumes = join::operate(paths, &server, async move |cluster| cluster.volumes_on(&name).await)?;
         if policy == Volumes::Refuse
             && let Some(volume) = volumes.iter().find(|volume| salvage::has_volume(paths, &node.name, volume))

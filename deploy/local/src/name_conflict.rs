@@ -72,7 +72,8 @@ pub mod tests {
     /// directory.
     pub fn with_name_conflict(look: impl FnOnce(&Paths, &Paths)) {
         let name = format!("c{}", rand::random::<u32>());
-        let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let first = tempfile::tempdir().unwrap();
+        let second = tempfile::tempdir().unwrap();
         let running = Paths::below(first.path(), &name).unwrap();
         fs::create_dir(running.root()).unwrap();
         fs::write(first.path().join("supervise"), "echo; read line").unwrap();

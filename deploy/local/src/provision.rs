@@ -121,7 +121,8 @@ fn provision_node(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<
     write_atomically(&etc.join("hosts"), hosts(spec).as_bytes(), PUBLIC)?;
     let resolv_conf = spec.settings.with_dns_search(egress::resolv_conf(spec));
     write_atomically(&etc.join("resolv.conf"), resolv_conf.as_bytes(), PUBLIC)?;
-    let (kubelet_config, manifests) = (paths.kubelet_config(&node.name), etc.join("manifests"));
+    let kubelet_config = paths.kubelet_config(&node.name);
+    let manifests = etc.join("manifests");
     fs::create_dir_all(&manifests).with_context(|| format!("create {}", manifests.display()))?;
     if !kubelet_config.exists() {
         let settings = kubelet::render(&spec.extras(&node.name).kubelet, &manifests)?;

@@ -112,7 +112,10 @@ impl Waiter {
         needed: usize,
         check: impl AsyncFn(&[Node]) -> Vec<bool> + Send + 'static,
     ) -> Result<Vec<Node>> {
-        let (paths, watched, nodes, progress) = (self.paths.clone(), self.watched.clone(), nodes.to_vec(), self.progress.clone());
+        let paths = self.paths.clone();
+        let watched = self.watched.clone();
+        let nodes = nodes.to_vec();
+        let progress = self.progress.clone();
         let can_resync = self.spec.formation == Formation::Join;
         progress.set_message(what);
         progress.set_length(nodes.len() as u64);

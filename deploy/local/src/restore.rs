@@ -97,7 +97,8 @@ impl Target {
 
     /// Moves the staged server into place. Returns the directory with the servers' previous data, if they had any.
     pub fn install(&self) -> Result<Option<PathBuf>> {
-        let (paths, staging) = (&self.paths, self.staging());
+        let paths = &self.paths;
+        let staging = self.staging();
         let keys = staging.join("server/pki");
         let ca = read_text(&keys.join("ca.crt"))?;
         ensure!(
@@ -115,7 +116,8 @@ impl Target {
         write_atomically(&marker(paths), b"", PUBLIC)?;
         let previous = salvage::new_directory(paths, "before-restore");
         for server in &self.servers {
-            let (state, kept) = (join::state_directory(paths, server), previous.join(&server.name));
+            let state = join::state_directory(paths, server);
+            let kept = previous.join(&server.name);
             let secrets = secret::files(&state)?
                 .into_iter()
                 .map(|path| Ok((kontiki_node::files::read(&path)?, path)))

@@ -54,7 +54,8 @@ pub(super) fn has_volume(paths: &Paths, node: &str, volume: &NodeVolume) -> bool
 /// Moves all of a node's volume directories to `kept`, even if they have no PersistentVolume. Returns messages that report the
 /// new location of each of `volumes`.
 pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Result<Vec<String>> {
-    let (kept, directories) = (new_directory(paths, node), entries(&volume_directory(paths, node))?);
+    let kept = new_directory(paths, node);
+    let directories = entries(&volume_directory(paths, node))?;
     directories.iter().try_for_each(|entry| move_into(&entry.path(), &kept))?;
     let mut lines = Vec::new();
     for volume in volumes {
@@ -81,7 +82,8 @@ pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Resu
 /// Copies a server's backups, each with its secret, to a directory that outlives the cluster. Returns that directory, or `None`
 /// if there were no backups.
 pub(super) fn backups(paths: &Paths, node: &str) -> Result<Option<PathBuf>> {
-    let (kept, mut backups) = (paths.kept_backups(), entries(&paths.node(node).join("backups"))?);
+    let kept = paths.kept_backups();
+    let mut backups = entries(&paths.node(node).join("backups"))?;
     backups.retain(|entry| entry.path().extension().is_some_and(|extension| extension == "backup"));
     // There are none if the server uses `--backup-secret-file`.
     let secrets = secret::files(&paths.node(node).join("server"))?;

@@ -16,7 +16,8 @@ use crate::{
 
 /// Observes and diagnoses the cluster.
 pub fn report(name: &str) -> Result<Report> {
-    let (host, paths) = (processes::observe(name)?, Paths::new(name)?);
+    let host = processes::observe(name)?;
+    let paths = Paths::new(name)?;
     let mode = Some(paths.mode().name());
     let unenforced_limits = if host.supervised { crate::cgroup::unenforced_limits(&paths) } else { Vec::new() };
     let ingress_ports = if host.supervised { ingress::host_ports(&paths) } else { BTreeMap::new() };

@@ -51,7 +51,8 @@ const READY: &str = "ready";
 /// Starts a supervisor that outlives this process, and waits until it is ready. On failure, returns the error from its log.
 pub fn start(paths: &Paths, name: &str) -> Result<()> {
     let log_path = paths.supervisor_log();
-    let (log, log_start) = (open_log(&log_path)?, crash_loop::log_end(&log_path));
+    let log = open_log(&log_path)?;
+    let log_start = crash_loop::log_end(&log_path);
     let mut command = match Manager::of(paths) {
         Some(manager) if cgroup::is_scope_populated(manager, paths)? => manager.run_beside_scope(&this_program()),
         Some(manager) => {
@@ -121,7 +122,8 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     // A port in use is the most common failure, so bind before creating anything.
     let listeners = forwarder::listen(&spec)?;
     if !paths.is_simulated() {
-        let (link, ip_family) = (paths.link(), spec.ip_family);
+        let link = paths.link();
+        let ip_family = spec.ip_family;
         tokio::task::spawn_blocking(move || link::create(&link, ip_family)).await.context("create the link namespace")??;
     }
     let current = watch::Sender::new(spec.clone());
@@ -150,7 +152,8 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
 /// `current`.
 async fn run_nodes(paths: &Paths, current: &watch::Sender<ClusterSpec>, cancel: &CancellationToken) {
     let mut tasks: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
-    let (mut has_failed, mut synced) = (false, Vec::new());
+    let mut has_failed = false;
+    let mut synced = Vec::new();
     loop {
         tasks.retain(|_, task| !task.is_finished());
         let nodes = current.borrow().nodes();
@@ -228,7 +231,8 @@ async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &Cance
     tokio::task::spawn_blocking(move || processes.destroy()).await.context("clean up the node")??;
     create_directory(&paths.node(&node.name))?;
     let log_path = paths.node_log(&node.name, "init");
-    let (log, log_start) = (open_log(&log_path)?, crash_loop::log_end(&log_path));
+    let log = open_log(&log_path)?;
+    let log_start = crash_loop::log_end(&log_path);
     // The supervisor has raised its open file limit; nodes get the original one.
     let open_files = open_files::before().map(|files| format!("--open-files={files}"));
     let mut child = tokio::process::Command::new(this_program())

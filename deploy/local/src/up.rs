@@ -62,7 +62,8 @@ pub fn run(
 fn write_kubeconfig(paths: &Paths, spec: &ClusterSpec, config: &Path) -> Result<()> {
     // A CA rotation may be in progress. The supervisor applies it to `pki` and the kubeconfig under the same lock.
     let _lock = lock::take(paths)?;
-    let (administrator, authority) = (Pair::read(&paths.pki(), "admin")?, read_text(&paths.pki().join("ca.crt"))?);
+    let administrator = Pair::read(&paths.pki(), "admin")?;
+    let authority = read_text(&paths.pki().join("ca.crt"))?;
     let context = spec.context();
     let server = format!("https://{}", spec.api_endpoint());
     kubeconfig::merge_into(config, &Access { context: &context, server: &server, authority: &authority, user: &administrator })
@@ -86,7 +87,8 @@ fn with_running_parts(error: anyhow::Error, paths: &Paths, spec: &ClusterSpec) -
 
 /// Waits until the cluster is usable and runs this version; returns the lines of a summary.
 fn wait(paths: &Paths, spec: &ClusterSpec, began: Instant, is_new: bool, stop_timeout: Duration) -> Result<Vec<String>> {
-    let (nodes, servers) = (spec.nodes(), spec.server_nodes());
+    let nodes = spec.nodes();
+    let servers = spec.server_nodes();
     let waiter = Waiter::new(paths, spec, nodes.clone())?;
     let admit = |role| {
         let joining = join::without_token(paths, spec, role);

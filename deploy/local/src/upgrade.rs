@@ -68,17 +68,21 @@ fn runs_this_program(pid: i32) -> bool {
 
 /// Whether two files have the same contents.
 fn is_same(one: &Path, other: &Path) -> io::Result<bool> {
-    let (one, other) = (File::open(one)?, File::open(other)?);
-    let (first, second) = (one.metadata()?, other.metadata()?);
+    let one = File::open(one)?;
+    let other = File::open(other)?;
+    let first = one.metadata()?;
+    let second = other.metadata()?;
     if (first.dev(), first.ino()) == (second.dev(), second.ino()) {
         return Ok(true);
     }
     if first.len() != second.len() {
         return Ok(false);
     }
-    let (mut one, mut other) = (BufReader::new(one), BufReader::new(other));
+    let mut one = BufReader::new(one);
+    let mut other = BufReader::new(other);
     loop {
-        let (left, right) = (one.fill_buf()?, other.fill_buf()?);
+        let left = one.fill_buf()?;
+        let right = other.fill_buf()?;
         let common = left.len().min(right.len());
         if left[..common] != right[..common] {
             return Ok(false);

@@ -45,7 +45,8 @@ impl CurrentContext {
         let read = |file: &Path| std::fs::read(directory.join(file));
         let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
         let kubeconfig = Kubeconfig::parse(text)?;
-        let ((cluster, user), name) = (kubeconfig.resolve()?, kubeconfig.current_context);
+        let (cluster, user) = kubeconfig.resolve()?;
+        let name = kubeconfig.current_context;
         let is_plain = !cluster.insecure_skip_tls_verify && cluster.proxy_url.is_empty() && cluster.tls_server_name.is_empty();
         ensure!(is_plain, "this command does not support insecure-skip-tls-verify, proxy-url or tls-server-name");
         let ca = cluster.ca_certificates(&read)?.context("the cluster has no certificate-authority")?;

@@ -214,7 +214,8 @@ mod tests {
     #[test]
     fn log_rotation_loses_no_lines() {
         let directory = tempfile::tempdir().unwrap();
-        let (log_path, old) = (directory.path().join("c/0.log"), directory.path().join("c/0.log.1"));
+        let log_path = directory.path().join("c/0.log");
+        let old = directory.path().join("c/0.log.1");
         let source = directory.path().join("output");
         let mut writer = File::create(&source).unwrap();
         let output = Output::new("stdout", File::open(&source).unwrap().into(), false);

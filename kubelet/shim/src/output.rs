@@ -157,7 +157,8 @@ mod tests {
 
     /// Returns a stream with an attached client, the stream's write end, and the client's read end.
     fn attached() -> (Output, File, File) {
-        let ((source, writer), (reader, client)) = (pipe().unwrap(), pipe().unwrap());
+        let (source, writer) = pipe().unwrap();
+        let (reader, client) = pipe().unwrap();
         set_nonblocking(&source).unwrap();
         set_nonblocking(&client).unwrap();
         let mut output = Output::new("stdout", source, false);

@@ -85,7 +85,8 @@ fn drop_privileges() -> Result<(), Errno> {
 }
 
 fn become_nobody() -> Result<(), Errno> {
-    let (user, group) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
+    let user = Uid::from_raw(NOBODY);
+    let group = Gid::from_raw(NOBODY);
     setgroups(&[])?;
     setresgid(group, group, group)?;
     setresuid(user, user, user)
@@ -94,7 +95,8 @@ fn become_nobody() -> Result<(), Errno> {
 /// Waits for the ID maps, then becomes root of the user namespace.
 fn become_root(users: &mut File) -> std::io::Result<()> {
     users.read_exact(&mut [0])?;
-    let (user, group) = (Uid::from_raw(0), Gid::from_raw(0));
+    let user = Uid::from_raw(0);
+    let group = Gid::from_raw(0);
     setgroups(&[])?;
     setresgid(group, group, group)?;
     setresuid(user, user, user)?;

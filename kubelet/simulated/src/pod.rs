@@ -60,7 +60,8 @@ pub fn patch(pod: &Facts<'_>, stage: Stage, now: &str) -> Value {
     };
     let names = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
     let reported = names.map(|name| {
-        let (is_constant, is_explained) = (matches!(name, "Initialized" | "PodScheduled"), name.ends_with("Ready"));
+        let is_constant = matches!(name, "Initialized" | "PodScheduled");
+        let is_explained = name.ends_with("Ready");
         json!({
             "type": name, "status": if is_constant || stage == Stage::Running { "True" } else { "False" },
             "lastProbeTime": null, "lastTransitionTime": if is_constant { pod.start_time } else { now },
@@ -98,7 +99,8 @@ fn init_container(pod: &Facts<'_>, spec: &Container<'_>, stage: Stage, now: &str
 }
 
 fn container(pod: &Facts<'_>, spec: &Container<'_>, stage: Stage, now: &str) -> Value {
-    let (is_running, id) = (stage == Stage::Running, format!("simulated://{}", pod.uid));
+    let is_running = stage == Stage::Running;
+    let id = format!("simulated://{}", pod.uid);
     let mut status = json!({
         "name": spec.name, "image": spec.image, "imageID": "", "ready": is_running, "started": is_running, "restartCount": 0,
         "state": {"waiting": {"reason": "ContainerCreating"}}, "lastState": {},

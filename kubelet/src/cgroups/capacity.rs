@@ -124,7 +124,8 @@ fn read_bounds(group: &Path) -> Bounds {
 /// Converts `quota period`, both in microseconds, to millicores.
 fn quota(text: &str) -> Option<u64> {
     let (quota, period) = text.trim().split_once(' ')?;
-    let (quota, period): (u64, u64) = (quota.parse().ok()?, period.parse().ok()?);
+    let quota: u64 = quota.parse().ok()?;
+    let period: u64 = period.parse().ok()?;
     (quota > 0).then(|| quota * 1000 / period.max(1))
 }
 
@@ -133,7 +134,8 @@ fn cpu_list(text: &str) -> Option<u64> {
     let mut count = 0;
     for range in text.trim().split(',').filter(|range| !range.is_empty()) {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+        let first: u64 = first.parse().ok()?;
+        let last: u64 = last.parse().ok()?;
         count += last.checked_sub(first)? + 1;
     }
     (count > 0).then_some(count * 1000)

@@ -25,7 +25,8 @@ impl Hierarchies {
         let directory = |process: &str| Path::new("/proc").join(process);
         let first = processes.lines().next().map(|process| directory(process).join("limits"));
         let limits = first.and_then(|file| fs::read_to_string(file).ok()).unwrap_or_default();
-        let (mut open_files, mut sockets) = (0, 0);
+        let mut open_files = 0;
+        let mut sockets = 0;
         for process in processes.lines().take(PROCESSES_MAX) {
             // The process may have exited already.
             for file in fs::read_dir(directory(process).join("fd")).into_iter().flatten().flatten() {

@@ -42,7 +42,8 @@ const MAJOR: u8 = 4;
 const MINOR: u8 = 5;
 
 fn instruction(code: u8, to: u8, from: u8, offset: i16, number: i32) -> [u8; 8] {
-    let (offset, number) = (offset.to_ne_bytes(), number.to_ne_bytes());
+    let offset = offset.to_ne_bytes();
+    let number = number.to_ne_bytes();
     let registers = if cfg!(target_endian = "little") { from << 4 | to } else { to << 4 | from };
     [code, registers, offset[0], offset[1], number[0], number[1], number[2], number[3]]
 }
@@ -143,7 +144,8 @@ fn attach(group: &File, program: &[[u8; 8]]) -> io::Result<()> {
     };
     let loaded = descriptor(loaded?);
     let number = |descriptor: i32| u32::try_from(descriptor).map_err(io::Error::other);
-    let (target, program) = (number(group.as_raw_fd())?, number(loaded.as_raw_fd())?);
+    let target = number(group.as_raw_fd())?;
+    let program = number(loaded.as_raw_fd())?;
     call(ATTACH, &Attach { target, program, attach_type: CGROUP_DEVICE, flags: ALLOW_MULTI }).map(drop)
 }
 

@@ -22,7 +22,8 @@ impl Hierarchies {
 }
 
 fn usage_v1(read: impl Fn(&str, &str) -> String) -> Usage {
-    let (memory, cpu) = (read("memory", "memory.stat"), read("cpu", "cpu.stat"));
+    let memory = read("memory", "memory.stat");
+    let cpu = read("cpu", "cpu.stat");
     let all = number(&read("memory", "memory.usage_in_bytes"));
     let times = read("cpuacct", "cpuacct.stat");
     Usage {
@@ -54,7 +55,8 @@ fn usage_v1(read: impl Fn(&str, &str) -> String) -> Usage {
 }
 
 fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
-    let (memory, cpu) = (read("memory", "memory.stat"), read("cpu", "cpu.stat"));
+    let memory = read("memory", "memory.stat");
+    let cpu = read("cpu", "cpu.stat");
     // The root cgroup has no `memory.current`, so fall back to `anon + file`, as cAdvisor does.
     let all = parse_limit(&read("memory", "memory.current")).unwrap_or_else(|| field(&memory, "anon") + field(&memory, "file"));
     let pressure = |controller, file| pressure::read(&read(controller, file));

@@ -23,7 +23,8 @@ impl Configuration {
             errors.add("imageMaximumGCAge", longest, "must be greater than imageMinimumGCAge");
         }
         self.images.age_max = Some(longest).filter(|longest| !longest.is_zero());
-        let (policy, listed) = (&file.image_pull_credentials_verification_policy, &file.preloaded_images_verification_allowlist);
+        let policy = &file.image_pull_credentials_verification_policy;
+        let listed = &file.preloaded_images_verification_allowlist;
         match Verification::read(policy.as_deref(), listed) {
             Ok(verification) => self.verification = verification,
             Err((field, why)) => errors.add(field, (policy, listed), &why),

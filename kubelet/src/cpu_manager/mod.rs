@@ -80,7 +80,8 @@ impl CpuManager {
 
     /// Topology hints: the sets of NUMA nodes that can supply `count` CPUs.
     pub fn hints(&self, count: usize) -> Hints {
-        let (free, ids) = (self.free(&self.held.lock()), ids(&self.all));
+        let free = self.free(&self.held.lock());
+        let ids = ids(&self.all);
         let of = |nodes: Nodes, set: &Set| u64::try_from(self.on(nodes, set).len()).unwrap_or(u64::MAX);
         let nodes = self.all.iter().fold(0, |nodes, cpu| nodes | bit(cpu.node));
         hints(nodes, u64::try_from(count).unwrap_or(u64::MAX), |nodes| of(nodes, &ids), |nodes| of(nodes, &free))

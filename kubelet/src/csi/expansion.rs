@@ -155,7 +155,8 @@ mod tests {
         assert_eq!(asked(json!({"phase": "Bound", "capacity": {"storage": "2Gi"}})), None);
         assert_eq!(asked(json!({"capacity": {"storage": "1Gi"}})).unwrap().capacity, "2Gi");
         let with = |resize_status: &str| {
-            let (capacity, allocated) = (json!({"storage": "1Gi"}), json!({"storage": "1500Mi"}));
+            let capacity = json!({"storage": "1Gi"});
+            let allocated = json!({"storage": "1500Mi"});
             let statuses = json!({"storage": resize_status});
             asked(json!({"capacity": capacity, "allocatedResources": allocated, "allocatedResourceStatuses": statuses}))
         };

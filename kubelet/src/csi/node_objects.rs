@@ -91,7 +91,8 @@ async fn describe(client: &Client, node: &str, driver: &str, info: Option<&NodeG
         for (key, value) in segments.into_iter().flatten() {
             let label = own["metadata"]["labels"][key].as_str();
             if let Some(label) = label.filter(|label| label != value) {
-                let (reported, existing) = (format!("{key:?}:{value:?}"), format!("{key:?}:{label:?}"));
+                let reported = format!("{key:?}:{value:?}");
+                let existing = format!("{key:?}:{label:?}");
                 return Err(format!(
                     "detected topology value collision: driver reported {reported} but existing label is {existing}"
                 ));

@@ -163,7 +163,8 @@ async fn republish_applies_fs_group_and_keeps_the_mount_on_failure() {
     let pod: Pod = serde_json::from_value(json!({"spec": {"containers": [], "securityContext": {"fsGroup": group}}})).unwrap();
     let volume: Volume = serde_json::from_value(json!({"name": "v", "csi": {"driver": "folders"}})).unwrap();
     let wanted = VolumeSpec::inline(&pod, &volume).unwrap();
-    let (client, tokens) = (csi.client.clone(), Tokens::default());
+    let client = csi.client.clone();
+    let tokens = Tokens::default();
     let mount = async |is_refresh| {
         let access = Access {
             client: &client,
@@ -208,7 +209,8 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
     let source = json!({"driver": "folders", "volumeHandle": "h"});
     let volume = serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": {"csi": source}})).unwrap();
     let wanted = VolumeSpec::persistent(&volume, false).unwrap();
-    let (client, tokens) = (csi.client.clone(), Tokens::default());
+    let client = csi.client.clone();
+    let tokens = Tokens::default();
     let volumes = |pod: &str| root.path().join("pods").join(pod).join("volumes");
     let mount = async |pod: &str| {
         let access = Access {

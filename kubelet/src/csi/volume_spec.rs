@@ -138,7 +138,9 @@ impl VolumeSpec {
     /// Returns an error message if the driver does not support the volume's lifecycle mode. Inline volumes are opt-in, because no
     /// administrator reviews their attributes.
     pub fn refusal(&self, spec: &DriverSpec) -> Option<String> {
-        let (mode, driver, modes) = (self.lifecycle_mode(), &self.driver, &spec.volume_lifecycle_modes);
+        let mode = self.lifecycle_mode();
+        let driver = &self.driver;
+        let modes = &spec.volume_lifecycle_modes;
         let is_allowed = if modes.is_empty() { !self.is_ephemeral } else { modes.iter().any(|allowed| allowed == mode) };
         let reason = if modes.is_empty() {
             "no CSIDriver object".to_owned()

@@ -82,7 +82,8 @@ impl Inventory {
 
     /// Topology hints for the containers' devices: one list per resource with NUMA affinity.
     pub fn topology_hints(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Vec<Hints> {
-        let (mut passing, mut lasting) = (BTreeMap::<String, usize>::new(), BTreeMap::<String, usize>::new());
+        let mut passing = BTreeMap::<String, usize>::new();
+        let mut lasting = BTreeMap::<String, usize>::new();
         for spec in containers {
             for (resource, amount) in self.wants(pod, spec) {
                 if is_ordinary_init_container(pod, &spec.name) {
@@ -234,7 +235,8 @@ mod tests {
     fn take(all: &mut Inventory, pod: &Pod, spec: &ContainerSpec, amount: usize) -> Result<Vec<String>, String> {
         let choice = all.choose(pod, spec, GPU, amount, None)?;
         let devices: BTreeSet<String> = choice.kept.into_iter().chain(choice.free).take(amount).collect();
-        let (pod, container) = (model::uid(pod).to_owned(), spec.name.clone());
+        let pod = model::uid(pod).to_owned();
+        let container = spec.name.clone();
         let needs = ContainerAllocateResponse::default();
         all.hold(Allocation { pod, container, resource: GPU.to_owned(), devices: devices.clone(), needs });
         Ok(devices.into_iter().collect())
@@ -244,8 +246,10 @@ mod tests {
     fn init_container_devices_are_reused_only_within_the_pod() {
         let mut all = inventory(&[("a", HEALTHY), ("b", HEALTHY), ("c", "Unhealthy")]);
         assert_eq!(all.amounts()[GPU], (3, 2));
-        let (one, other) = (pod("1", 1, 2), pod("2", 0, 1));
-        let (init, main) = (&model::init_containers(&one)[0], &model::containers(&one)[0]);
+        let one = pod("1", 1, 2);
+        let other = pod("2", 0, 1);
+        let init = &model::init_containers(&one)[0];
+        let main = &model::containers(&one)[0];
         assert_eq!(all.wants(&one, main), [(GPU.to_owned(), 2)]);
         assert!(all.wants(&other, &model::init_containers(&other)[0]).is_empty(), "a limit of zero requests no devices");
         assert_eq!(take(&mut all, &one, init, 1).unwrap(), ["a"]);

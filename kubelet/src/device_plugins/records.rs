@@ -65,7 +65,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         assert!(read(directory.path()).unwrap().held.is_empty());
         let needs = ContainerAllocateResponse { envs: [("A".to_owned(), "1".to_owned())].into(), ..Default::default() };
-        let (pod, container, resource) = ("1".to_owned(), "main".to_owned(), "example.com/gpu".to_owned());
+        let pod = "1".to_owned();
+        let container = "main".to_owned();
+        let resource = "example.com/gpu".to_owned();
         let held = Allocation { pod, container, resource: resource.clone(), devices: ["a".to_owned()].into(), needs };
         let inventory = Inventory { resources: [(resource, Vec::new())].into(), held: vec![held] };
         write(directory.path(), &inventory).unwrap();

@@ -138,7 +138,9 @@ mod tests {
 
     #[test]
     fn health_report_expires_after_its_timeout() {
-        let (health, driver, began) = (Health::default(), PathBuf::from("/d"), Instant::now());
+        let health = Health::default();
+        let driver = PathBuf::from("/d");
+        let began = Instant::now();
         let device_health = |name: &str, state: HealthStatus, seconds: i64| DeviceHealth {
             device: Some(DeviceIdentifier { pool_name: "p".to_owned(), device_name: name.to_owned() }),
             health: state.into(),

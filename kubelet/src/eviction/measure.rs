@@ -19,7 +19,8 @@ use crate::{
 
 pub async fn node(options: &Options) -> Measures {
     let Ok(stats) = options.cgroups.node_stats().await else { return Measures::new() };
-    let (root, capacity) = (options.root.clone(), options.capacity.memory_bytes);
+    let root = options.root.clone();
+    let capacity = options.capacity.memory_bytes;
     let own = tokio::task::spawn_blocking(move || (disk::file_system(&root), processes())).await;
     let (node_fs, processes) = own.unwrap_or_default();
     let mut measures = Measures::new();

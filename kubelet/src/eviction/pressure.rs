@@ -56,7 +56,8 @@ impl Policy {
         let soft = self.soft.iter().map(|(signal, (least, _))| (*signal, true, *least));
         let one = |(signal, is_soft, least): (Signal, bool, ThresholdValue)| {
             let measure = measures.get(&signal).filter(|measure| measure.capacity > 0)?;
-            let (least, available) = (least.of(measure.capacity), measure.available);
+            let least = least.of(measure.capacity);
+            let available = measure.available;
             let of_node = if signal == Signal::PodMemory { Signal::Memory } else { signal };
             let more = self
                 .reclaim

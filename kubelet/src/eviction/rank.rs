@@ -76,7 +76,8 @@ pub fn eviction_message(shortage: &Shortage, one: &PodUse) -> (String, BTreeMap<
         Signal::NodeFsInodes | Signal::ImageFsInodes | Signal::Pid => format!("{amount}"),
         _ => bytes(amount),
     };
-    let (least, available) = (written(shortage.least), written(shortage.available));
+    let least = written(shortage.least);
+    let available = written(shortage.available);
     let mut message = format!("The node was low on resource: {resource}. Threshold quantity: {least}, available: {available}. ");
     let mut blame = |who: &str, used: &str, request: &str| {
         message += &format!("{who} was using {used}, request is {request}, has larger consumption of {resource}. ");
@@ -85,11 +86,13 @@ pub fn eviction_message(shortage: &Shortage, one: &PodUse) -> (String, BTreeMap<
     let spec = one.pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     let request = spec.and_then(|own| own.requests.as_ref()?.get(resource)).filter(|_| resource == "memory");
     if let Some(request) = request {
-        let (name, used) = (model::name(&one.pod), bytes(one.memory));
+        let name = model::name(&one.pod);
+        let used = bytes(one.memory);
         blame(&format!("Pod {name}"), &used, &request.0);
         annotations.extend([("offending_pod".to_owned(), name.to_owned()), ("offending_pod_usage".to_owned(), used)]);
     }
-    let (mut names, mut amounts) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut amounts = Vec::new();
     for container in &one.containers {
         let used = match shortage.signal {
             Signal::Memory | Signal::PodMemory => container.memory,

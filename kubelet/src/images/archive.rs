@@ -71,13 +71,15 @@ impl Archive {
             Some(_) => at(path)(error),
             None => invalid("the tar archive is truncated or corrupt"),
         };
-        let (mut files, mut links) = (BTreeMap::<PathBuf, Member>::new(), BTreeMap::new());
+        let mut files = BTreeMap::<PathBuf, Member>::new();
+        let mut links = BTreeMap::new();
         for (number, entry) in tar::Archive::new(file).entries_with_seek().map_err(damaged)?.enumerate() {
             if number >= ENTRIES_MAX {
                 return Err(invalid(format!("not an image archive: it has more than {ENTRIES_MAX} entries")));
             }
             let entry = entry.map_err(damaged)?;
-            let (name, kind) = (tree::clean(&entry.path()?), entry.header().entry_type());
+            let name = tree::clean(&entry.path()?);
+            let kind = entry.header().entry_type();
             let target = entry.link_name()?.unwrap_or_default().into_owned();
             if kind.is_file() {
                 let member = Member { file: path.to_owned(), offset: entry.raw_file_position(), size: entry.size() };

@@ -101,7 +101,8 @@ impl Import<'_> {
             let mut archive = docker_archive::Writer::new(File::create(&path).map_err(at(&path))?);
             let members = image.layers.iter().map(|layer| layer.member.as_ref().ok_or_else(|| missing(&layer.name)));
             let members = members.collect::<io::Result<Vec<_>>>()?;
-            let (mut done, total) = (0, members.iter().map(|member| member.size).sum());
+            let mut done = 0;
+            let total = members.iter().map(|member| member.size).sum();
             for member in members {
                 let contents = compression::observe(member.open()?, |bytes| {
                     done += bytes.len() as u64;
@@ -175,7 +176,8 @@ impl Import<'_> {
         if !is_tar_header(&head) {
             return Err(invalid("not an image archive: expected a tar file, uncompressed or in gzip, zstd or xz"));
         }
-        let (mut tar, mut buffer) = (head.chain(tar), vec![0; 1 << 17]);
+        let mut tar = head.chain(tar);
+        let mut buffer = vec![0; 1 << 17];
         let mut file = File::create(spool).map_err(at(spool))?;
         loop {
             match tar.read(&mut buffer).map_err(unreadable)? {
@@ -201,7 +203,8 @@ impl Import<'_> {
         }
         // `in_parallel` takes jobs from the end, so the largest layer starts first.
         jobs.sort_by_key(|(_, _, member)| member.size);
-        let (done, total) = (AtomicU64::new(0), jobs.iter().map(|(_, _, member)| member.size).sum());
+        let done = AtomicU64::new(0);
+        let total = jobs.iter().map(|(_, _, member)| member.size).sum();
         let count = |bytes: &[u8]| {
             let done = done.fetch_add(bytes.len() as u64, Ordering::Relaxed) + bytes.len() as u64;
             (self.progress)(Progress::Unpacking { done, total });
@@ -214,7 +217,8 @@ impl Import<'_> {
 
 /// Runs jobs from last to first on up to `threads` threads. No job starts after one has failed.
 fn in_parallel<T: Send>(jobs: Vec<T>, threads: usize, run: impl Fn(T) -> io::Result<()> + Sync) -> io::Result<()> {
-    let (threads, jobs) = (threads.min(jobs.len()), Mutex::new(jobs));
+    let threads = threads.min(jobs.len());
+    let jobs = Mutex::new(jobs);
     let work = || std::iter::from_fn(|| jobs.lock().pop()).try_for_each(&run).inspect_err(|_| jobs.lock().clear());
     thread::scope(|scope| {
         let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
@@ -273,7 +277,8 @@ fn record(image: &Image, warnings: &mut Vec<String>) -> io::Result<ImageRecord> 
             .push(format!("the archive names an image only {tag:?}, so it is {shown}; use --tag NAME to give it a full name"));
     }
     if !image.platform.is_native() {
-        let (platform, native) = (&image.platform, Platform::native_architecture());
+        let platform = &image.platform;
+        let native = Platform::native_architecture();
         warnings.push(format!(
             "image {shown} is for the platform {platform}, but this machine's architecture is linux/{native}: \
              its containers fail with \"exec format error\" unless an emulator is installed"

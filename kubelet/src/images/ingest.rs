@@ -123,7 +123,8 @@ mod tests {
 
         /// Creates a layer that contains `file`. Returns its digest and the path of its tar file.
         fn layer(&self, file: &str) -> (String, PathBuf) {
-            let (bytes, packed) = (archive(&[(file, b"contents")]), self.directory.path().join(file));
+            let bytes = archive(&[(file, b"contents")]);
+            let packed = self.directory.path().join(file);
             fs::write(&packed, &bytes).unwrap();
             (digest(&bytes), packed)
         }
@@ -149,7 +150,8 @@ mod tests {
     #[ignore = "needs root"]
     fn layers_of_a_failed_ingest_are_deleted() {
         let node = Node::new();
-        let (first, second) = (node.layer("first"), node.layer("second"));
+        let first = node.layer("first");
+        let second = node.layer("second");
         let ingest = Ingest::new(&node.store, vec![first.0.clone(), second.0.clone()]);
         ingest.unpack(&first.0, &first.1).unwrap();
         assert!(ingest.unpack(&second.0, &first.1).is_err(), "the contents do not match the layer digest");
@@ -166,7 +168,9 @@ mod tests {
     #[ignore = "needs root"]
     fn layers_leased_by_an_ingest_are_kept() {
         let node = Node::new();
-        let (old, shared, new) = (node.layer("old"), node.layer("shared"), node.layer("new"));
+        let old = node.layer("old");
+        let shared = node.layer("shared");
+        let new = node.layer("new");
         node.image("1", &[&shared, &old]);
         let arrivals = ["2", "3"].map(|_| Ingest::new(&node.store, vec![shared.0.clone(), new.0.clone()]));
         node.store.remove("1").unwrap();
@@ -189,7 +193,8 @@ mod tests {
     #[ignore = "needs root"]
     fn ingesting_an_existing_image_keeps_its_layers() {
         let node = Node::new();
-        let (first, second) = (node.layer("first"), node.layer("second"));
+        let first = node.layer("first");
+        let second = node.layer("second");
         let before = node.image("1", &[&first, &second, &first]);
         assert_eq!(before.layers, [&*second.0, &*first.0], "repeated layers are deduplicated for overlayfs");
         let named = ImageRecord { tags: vec!["docker.io/library/x:1".to_owned()], ..record("1") };

@@ -25,7 +25,8 @@ fn is_host(pattern: &str, host: &str) -> bool {
     }
     let port = |host: &str| host.rsplit_once(':').map(|(_, port)| port.to_owned());
     let labels = |host: &'_ str| host.split(':').next().unwrap_or_default().split('.').map(str::to_owned).collect::<Vec<_>>();
-    let (patterns, own) = (labels(pattern), labels(host));
+    let patterns = labels(pattern);
+    let own = labels(host);
     port(pattern) == port(host)
         && patterns.len() == own.len()
         && patterns.iter().zip(&own).all(|(pattern, own)| glob_matches(pattern.as_bytes(), own.as_bytes()))
@@ -34,7 +35,8 @@ fn is_host(pattern: &str, host: &str) -> bool {
 /// Glob match: `*` matches any sequence and `?` one character. Patterns come from untrusted Secrets, so backtracking is limited
 /// to the last `*`.
 fn glob_matches(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut at, mut read) = (0, 0);
+    let mut at = 0;
+    let mut read = 0;
     // The pattern and text positions at which to resume after the last `*`.
     let mut star: Option<(usize, usize)> = None;
     while read < text.len() {
@@ -86,7 +88,8 @@ mod tests {
     fn many_wildcards_do_not_cause_exponential_backtracking() {
         let stars = "*".repeat(1 << 19);
         assert!(matches_pattern(&format!("{stars}.io"), "quay.io/a") && !matches_pattern(&format!("{stars}x.io"), "quay.io/a"));
-        let (place, host) = ("*a".repeat(30), "a".repeat(60));
+        let place = "*a".repeat(30);
+        let host = "a".repeat(60);
         assert!(!matches_pattern(&format!("{place}b.io"), &format!("{host}.io/a")));
         assert!(matches_pattern(&format!("{place}b*.io"), &format!("{host}b.io/a")));
     }

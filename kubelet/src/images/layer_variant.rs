@@ -31,7 +31,8 @@ pub fn origin(name: &str) -> &str {
 /// Returns the names of the directories to stack for an image's layers, lowest first, creating layer variants where needed. The
 /// caller must hold a lease on the layers.
 pub fn resolve_layers(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>> {
-    let (mut names, mut below) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut below = Vec::new();
     for digest in digests {
         let layer = pool.layer(digest);
         let missing = || io::Error::new(io::ErrorKind::NotFound, format!("layer {} is missing", layer.display()));
@@ -73,7 +74,8 @@ struct Found {
 /// The file that overlayfs would show at `path`. The parent components of `path` must not be symbolic links.
 fn lookup(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
     for layer in below.iter().rev() {
-        let (mut file, mut is_opaque) = (layer.clone(), false);
+        let mut file = layer.clone();
+        let mut is_opaque = false;
         let mut names = path.iter().peekable();
         while let Some(name) = names.next() {
             file.push(name);

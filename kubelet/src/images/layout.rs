@@ -89,7 +89,8 @@ fn go_architecture(name: &str) -> &str {
 /// The images to import: for each name, the platform that suits this machine best. An image may occur once for each of its names.
 pub fn images(archive: &Archive) -> io::Result<Vec<Image>> {
     let document = |name: &str| archive.member(name).map(|_| parse(name, &archive.read(name)?)).transpose();
-    let (index, manifest) = (document("index.json")?, document("manifest.json")?);
+    let index = document("index.json")?;
+    let manifest = document("manifest.json")?;
     if index.is_none() && manifest.is_none() {
         return Err(invalid(unknown_format(archive)));
     }
@@ -152,7 +153,8 @@ struct Reader<'a> {
 impl Reader<'_> {
     /// Returns the candidate images, grouped by `index.json` entry.
     fn layout(&mut self, index: &Value) -> io::Result<Vec<Vec<Image>>> {
-        let (mut groups, mut incomplete) = (Vec::<Vec<Image>>::new(), Vec::new());
+        let mut groups = Vec::<Vec<Image>>::new();
+        let mut incomplete = Vec::new();
         for entry in items(&index["manifests"]) {
             let earlier = self.absent.take();
             let group = self.descriptor(entry, &[])?;
@@ -262,7 +264,8 @@ impl Reader<'_> {
 
     /// Reads a small blob and verifies its digest. Returns `None` if it is missing.
     fn blob(&mut self, descriptor: &Value) -> io::Result<Option<Vec<u8>>> {
-        let (name, expected) = (self.blob_name(descriptor), text(&descriptor["digest"]));
+        let name = self.blob_name(descriptor);
+        let expected = text(&descriptor["digest"]);
         match self.archive.read(&name) {
             Ok(bytes) if digest(expected, &bytes) == expected => Ok(Some(bytes)),
             Ok(_) => Err(invalid(format!("{name} does not match its digest"))),

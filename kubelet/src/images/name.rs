@@ -26,7 +26,8 @@ fn parse_with_ipv6_registry(image: &str) -> Option<Reference> {
     address.parse::<std::net::Ipv6Addr>().ok().filter(|_| rest.starts_with([':', '/']))?;
     let parsed: Reference = format!("localhost{rest}").parse().ok()?;
     let registry = format!("[{address}]{}", parsed.registry().strip_prefix("localhost")?);
-    let (repository, tag) = (parsed.repository().to_owned(), parsed.tag().map(str::to_owned));
+    let repository = parsed.repository().to_owned();
+    let tag = parsed.tag().map(str::to_owned);
     Some(match (tag, parsed.digest().map(str::to_owned)) {
         (Some(tag), Some(digest)) => Reference::with_tag_and_digest(registry, repository, tag, digest),
         (None, Some(digest)) => Reference::with_digest(registry, repository, digest),

@@ -77,7 +77,8 @@ impl Records {
             return io::Write::flush(&mut buffered);
         };
         // Format 1.0: the number of regions, then the offset and length of each, padded to a block; then their data.
-        let (mut contents, mut map_bytes) = (BufReader::new(contents), 0);
+        let mut contents = BufReader::new(contents);
+        let mut map_bytes = 0;
         let mut number = || -> io::Result<u64> {
             let mut line = String::new();
             map_bytes += contents.by_ref().take(24).read_line(&mut line)?;

@@ -128,7 +128,8 @@ impl Pool {
     /// Waits until the lock is acquired, the layer exists, or the progress counter that the lock holder writes to `lock` is
     /// unchanged for `stall_timeout`.
     fn wait_for_turn(&self, layer: &str, lock: &File, stall_timeout: Duration) -> io::Result<()> {
-        let (mut last, mut since) = ([0; 8], Instant::now());
+        let mut last = [0; 8];
+        let mut since = Instant::now();
         while !staging::try_lock(lock)? && !self.has(layer) && since.elapsed() < stall_timeout {
             std::thread::sleep(Duration::from_millis(rand::random_range(10..40)));
             let mut position = [0; 8];
@@ -156,7 +157,8 @@ impl Pool {
     /// Durably replaces a store's references. The caller holds a lease on the layers that it adds.
     pub fn set_references(&self, store: &str, layers: &BTreeSet<String>) -> io::Result<()> {
         let directory = self.root.join("references");
-        let (file, text) = (directory.join(store), layers.iter().map(|layer| format!("{layer}\n")).collect::<String>());
+        let file = directory.join(store);
+        let text = layers.iter().map(|layer| format!("{layer}\n")).collect::<String>();
         if fs::read_to_string(&file).unwrap_or_else(|_| "unreadable".to_owned()) == text {
             return Ok(());
         }
@@ -174,7 +176,8 @@ impl Pool {
     /// Removes the layers that are not leased, referenced or in `keep`, and the staging directories of exited processes. Their
     /// files are deleted when the result is dropped.
     pub fn sweep(&self, keep: &BTreeSet<String>) -> io::Result<Vec<StagedPath>> {
-        let (mut garbage, mut leased) = (Vec::new(), BTreeSet::new());
+        let mut garbage = Vec::new();
+        let mut leased = BTreeSet::new();
         let _lock = self.lock()?;
         // Leases are read before references, because a reference is written before its lease ends.
         for staging in list(&self.root.join("downloads"))? {

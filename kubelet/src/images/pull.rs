@@ -140,7 +140,8 @@ impl Puller {
             other => other,
         })?;
         drop(permit);
-        let (ingest, digest) = (Arc::clone(&pull.ingest), layer.to_owned());
+        let ingest = Arc::clone(&pull.ingest);
+        let digest = layer.to_owned();
         let unpacked = tokio::task::spawn_blocking(move || ingest.unpack(&digest, &file)).await.map_err(io::Error::other)?;
         unpacked.map_err(|error| PullError::Failed(format!("failed to extract layer {layer}: {error}")))
     }

@@ -54,7 +54,9 @@ pub fn resolve_with(path: &Path, read_link: impl Fn(&Path) -> Option<PathBuf>) -
         let steps = path.components().filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
         steps.rev().map(|part| part.as_os_str().to_owned()).collect()
     };
-    let (mut remaining, mut resolved, mut links) = (reversed(path), PathBuf::new(), 0);
+    let mut remaining = reversed(path);
+    let mut resolved = PathBuf::new();
+    let mut links = 0;
     while let Some(name) = remaining.pop() {
         if name == ".." {
             resolved.pop();
@@ -161,7 +163,8 @@ pub enum Files {
 /// Recreates the directory `from` at `to`, with all metadata.
 pub fn duplicate(from: &Path, to: &Path, files: Files) -> io::Result<()> {
     let mut copies: HashMap<(u64, u64), PathBuf> = HashMap::new();
-    let (mut remaining, mut directories) = (vec![(from.to_owned(), to.to_owned())], Vec::new());
+    let mut remaining = vec![(from.to_owned(), to.to_owned())];
+    let mut directories = Vec::new();
     while let Some((from, to)) = remaining.pop() {
         let metadata = from.symlink_metadata().map_err(at(&from))?;
         let inode = (metadata.dev(), metadata.ino());

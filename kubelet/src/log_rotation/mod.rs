@@ -108,7 +108,8 @@ fn rotated_files(log: &Path) -> io::Result<Vec<PathBuf>> {
 /// Compresses a file atomically, so that readers never see a partial archive. The archive gets the original's permissions.
 fn pack(path: &Path) -> io::Result<()> {
     let with = |suffix: &str| PathBuf::from(format!("{}{suffix}", path.display()));
-    let (half, whole) = (with(retention::TEMP_SUFFIX), with(retention::GZIP_SUFFIX));
+    let half = with(retention::TEMP_SUFFIX);
+    let whole = with(retention::GZIP_SUFFIX);
     let mut plain = File::open(path)?;
     let packed = File::options().write(true).create(true).truncate(true).mode(plain.metadata()?.mode()).open(&half)?;
     let mut encoder = GzEncoder::new(packed, Compression::default());

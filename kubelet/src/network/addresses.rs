@@ -95,7 +95,9 @@ mod tests {
     #[test]
     fn allocation_wraps_around_and_never_duplicates_an_address() {
         for (range, first) in [("10.244.1.0/29", "10.244.1."), ("fd00::1:0/125", "fd00::1:")] {
-            let (range, mut addresses, mut given) = ([PodRange::parse(range).unwrap()], Addresses::default(), Vec::new());
+            let range = [PodRange::parse(range).unwrap()];
+            let mut addresses = Addresses::default();
+            let mut given = Vec::new();
             while let Some(address) = addresses.take(&range, &format!("s{}", given.len())) {
                 given.extend(address);
             }

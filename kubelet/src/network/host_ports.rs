@@ -68,7 +68,8 @@ fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) ->
     } else {
         ("", String::new())
     };
-    let (mut rules, mut pods) = (String::new(), BTreeSet::new());
+    let mut rules = String::new();
+    let mut pods = BTreeSet::new();
     for (pod, port) in sorted {
         pods.insert(format!("{pod} . {pod}"));
         let HostPort { protocol, host_port, pod_port, .. } = port;
@@ -141,7 +142,8 @@ pub const IPV4_TABLE: [&str; 2] = ["ip", TABLE];
 
 /// Applies `ruleset` and stores its digest in `table`. The ruleset must create that table. Blocks.
 pub fn apply_with_digest(table: [&str; 2], ruleset: &str) -> Result<()> {
-    let (table, digest) = (table.join(" "), hex::encode(Sha256::digest(ruleset)));
+    let table = table.join(" ");
+    let digest = hex::encode(Sha256::digest(ruleset));
     apply(&format!("{ruleset}add chain {table} digest\nadd rule {table} digest return comment \"{digest}\"\n"))
 }
 

@@ -88,7 +88,8 @@ pub fn encapsulate(route: RouteMessageBuilder<IpAddr>, end: &LocalEndpoint, node
 pub(super) fn guard(nodes: &[IpAddr]) -> String {
     // A packet that a Service has DNATed can have a node's source address although a pod sent it.
     let led = format!("udp dport {PORT} ct status dnat");
-    let (mut arriving, mut passing) = (format!("    {led} drop\n"), String::new());
+    let mut arriving = format!("    {led} drop\n");
+    let mut passing = String::new();
     for (ip, family, is_v4) in [("ip", "ipv4", true), ("ip6", "ipv6", false)] {
         let own: Vec<String> = nodes.iter().filter(|node| node.is_ipv4() == is_v4).map(ToString::to_string).collect();
         let own = own.join(", ");

@@ -218,7 +218,8 @@ fn amounts(capacity: &Capacity) -> Value {
 
 /// Builds the full node status. Without `now`, heartbeat times are omitted.
 pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now: Option<Timestamp>) -> Value {
-    let (mut capacity, mut allocatable) = (amounts(&options.capacity), amounts(&options.allocatable()));
+    let mut capacity = amounts(&options.capacity);
+    let mut allocatable = amounts(&options.allocatable());
     for (size, all) in &*huge_pages::OF_NODE {
         let all = if *all > 0 { format!("{}Ki", all / 1024) } else { "0".to_owned() };
         (capacity[huge_pages::resource(*size)], allocatable[huge_pages::resource(*size)]) = (json!(all), json!(all));

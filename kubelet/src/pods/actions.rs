@@ -214,7 +214,8 @@ impl Worker {
     /// Deletes the log of a removed container, because clients cannot request it after the removal.
     async fn remove_log(&self, pod: &Pod, observed: &Observed, id: &str) {
         let Some(container) = observed.containers.iter().find(|container| container.id == id) else { return };
-        let (log, links) = (container.log_path.clone(), log_links::folder(&self.options.logs));
+        let log = container.log_path.clone();
+        let links = log_links::folder(&self.options.logs);
         let unlinked = log_links::remove(&links, pod, &container.name, id);
         let removed = tokio::task::spawn_blocking(move || crate::log_rotation::remove(&log).and(unlinked));
         if let Ok(Err(error)) = removed.await {

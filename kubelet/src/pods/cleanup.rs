@@ -29,7 +29,8 @@ impl Handle {
 }
 
 async fn remove_logs(options: &Options, pod: &Pod) {
-    let (logs, links) = (config::log_directory(options, pod), log_links::folder(&options.logs));
+    let logs = config::log_directory(options, pod);
+    let links = log_links::folder(&options.logs);
     let removed = tokio::task::spawn_blocking(move || {
         volumes::remove(&logs)?;
         log_links::sweep(&links)

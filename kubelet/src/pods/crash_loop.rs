@@ -73,7 +73,9 @@ mod tests {
 
     /// Simulates container runs, given as start and end times in seconds. Returns the backoff after each.
     fn waits(runs: &[(i64, i64)], is_replaced: bool) -> Vec<u64> {
-        let (pod, mut memory, mut observed) = (pod("1"), WorkerState::default(), Observed::default());
+        let pod = pod("1");
+        let mut memory = WorkerState::default();
+        let mut observed = Observed::default();
         let spec = &model::containers(&pod)[0];
         let mut waits = Vec::new();
         for (attempt, (from, to)) in (0..).zip(runs) {
@@ -107,7 +109,8 @@ mod tests {
 
     #[test]
     fn resource_change_resets_the_backoff() {
-        let (before, after) = (pod("1"), pod("2"));
+        let before = pod("1");
+        let after = pod("2");
         let mut memory = WorkerState { restarts: [("a".to_owned(), 5)].into(), ..WorkerState::default() };
         let run = ended("a", 5, SECOND, 2 * SECOND);
         let observed = Observed { containers: vec![run.clone()], ..Observed::default() };

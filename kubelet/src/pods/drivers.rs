@@ -77,8 +77,8 @@ impl Drivers {
         if self.placement.rules.policy == Policy::None {
             return Ok(None);
         }
-        let (processors, memory) =
-            (self.cpu_manager.wanted(pod, containers.iter().copied()), self.memory.wanted(pod, containers.iter().copied()));
+        let processors = self.cpu_manager.wanted(pod, containers.iter().copied());
+        let memory = self.memory.wanted(pod, containers.iter().copied());
         let mut all_hints: Vec<Hints> = self.devices.topology_hints(pod, containers);
         all_hints.extend((processors > 0).then(|| self.cpu_manager.hints(processors)));
         all_hints.extend((!memory.is_empty()).then(|| self.memory.hints(&memory)));

@@ -109,7 +109,8 @@ pub fn texts_of(config_map: &Value) -> BTreeMap<String, String> {
 
 /// Names of the ConfigMaps and Secrets that a container's environment needs.
 pub fn references(spec: &ContainerSpec) -> (Vec<String>, Vec<String>) {
-    let (mut config_maps, mut secrets) = (Vec::new(), Vec::new());
+    let mut config_maps = Vec::new();
+    let mut secrets = Vec::new();
     for from in spec.env_from.iter().flatten() {
         config_maps.extend(from.config_map_ref.as_ref().map(|reference| reference.name.clone()));
         secrets.extend(from.secret_ref.as_ref().map(|reference| reference.name.clone()));

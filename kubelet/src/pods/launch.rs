@@ -76,7 +76,8 @@ impl Worker {
             self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {message}"));
             NotStarted::new("CreateContainerConfigError", message)
         })?;
-        let (log, cpus) = (config::log_directory(&self.options, pod).join(&config.log_path), config.resources.cpus.clone());
+        let log = config::log_directory(&self.options, pod).join(&config.log_path);
+        let cpus = config.resources.cpus.clone();
         if let Err(error) = self.raise_pod_limits(pod, sandbox).await {
             // Retried after the running containers' limits have been lowered.
             tracing::debug!(pod = model::describe(pod), %error, "cannot update the pod's limits");
@@ -195,7 +196,8 @@ impl Worker {
         sandbox: &str,
         config: ContainerConfig,
     ) -> Result<String, NotStarted> {
-        let (runtime, place) = (Arc::clone(&self.options.runtime), sandbox.to_owned());
+        let runtime = Arc::clone(&self.options.runtime);
+        let place = sandbox.to_owned();
         // The attempt and handler are placeholders: the runtime already has the real values for this sandbox.
         let sandbox = config::sandbox(&self.options, pod, 0, String::new());
         let sandbox = sandbox.map_err(|message| NotStarted::new("CreateContainerConfigError", message))?;
@@ -211,7 +213,8 @@ impl Worker {
 
     /// Starts a created container. On failure it remains as terminated with `StartError`, and the restart policy applies.
     async fn launch(&self, pod: &Pod, spec: &ContainerSpec, id: &str) -> bool {
-        let (runtime, starting) = (Arc::clone(&self.options.runtime), id.to_owned());
+        let runtime = Arc::clone(&self.options.runtime);
+        let starting = id.to_owned();
         let started = self.make(async move { runtime.start_container(&starting).await.map(|()| starting) }).await;
         self.pods.started.count_container(pod, &spec.name, started.is_err());
         let Err(error) = started else { return true };

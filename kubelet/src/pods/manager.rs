@@ -99,7 +99,8 @@ impl Manager {
         cancel: CancellationToken,
     ) -> Self {
         let changed = Arc::new(Notify::new());
-        let (mirrors, sizes) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+        let mirrors = Arc::new(Notify::new());
+        let sizes = Arc::new(Notify::new());
         let ring = {
             let listeners = [&changed, &mirrors, &sizes].map(Arc::clone);
             move || listeners.iter().for_each(|listener| listener.notify_one())
@@ -190,7 +191,8 @@ impl Manager {
                     let mut orphans = self.options.runtime.list_sandboxes().await.unwrap_or_default();
                     orphans.retain(|sandbox| !workers.contains_key(&sandbox.pod_uid));
                     if !orphans.is_empty() {
-                        let (runtime, known) = (Arc::clone(&self.options.runtime), self.pods.list());
+                        let runtime = Arc::clone(&self.options.runtime);
+                        let known = self.pods.list();
                         orphan_removal = Some(tokio::spawn(async move { remove_sandboxes(&runtime, &orphans, &known).await }));
                     }
                 },
@@ -298,7 +300,9 @@ async fn release_orphaned_resources(
     drivers.cpu_manager.keep(is_known).await;
     let is_left = |directory: &std::fs::DirEntry| !directory.file_name().to_str().is_some_and(is_known);
     let left = directories.into_iter().filter(is_left).map(|directory| {
-        let (drivers, logs, directory) = (&drivers, options.logs.clone(), directory.path());
+        let drivers = &drivers;
+        let logs = options.logs.clone();
+        let directory = directory.path();
         async move {
             // The directory removal below deletes or reports any leftovers.
             let _ = volumes::tear_down(&drivers.csi, &directory).await;

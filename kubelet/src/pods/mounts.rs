@@ -70,7 +70,8 @@ pub fn split(
     has_recursive_read_only: bool,
     environment: &[(String, String)],
 ) -> Result<(ContainerSpec, Vec<ImageMount>), String> {
-    let (mut own, mut images) = (Vec::new(), Vec::new());
+    let mut own = Vec::new();
+    let mut images = Vec::new();
     for mount in spec.volume_mounts.iter().flatten() {
         if let Some(image) = image_volumes.get(&mount.name) {
             let sub_path = sub_path_of(mount, environment)?.unwrap_or_default();

@@ -45,7 +45,8 @@ pub fn kernel_hostname(options: &Options, pod: &Pod) -> Result<String, String> {
 
 /// Checks that an FQDN fits the kernel's hostname limit.
 fn short_enough(name: String) -> Result<String, String> {
-    let (length, most) = (name.len(), KERNEL_NAME_MAX);
+    let length = name.len();
+    let most = KERNEL_NAME_MAX;
     if length <= most {
         return Ok(name);
     }

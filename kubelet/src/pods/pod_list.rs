@@ -173,7 +173,8 @@ mod tests {
             let metadata = json!({"name": "a", "namespace": "d", "uid": uid, "annotations": {annotation: "1"}});
             Arc::new(serde_json::from_value(json!({"metadata": metadata, "status": {"phase": phase}})).unwrap())
         };
-        let (own, mirror) = (pod(HASH, "1", "Pending"), pod(MIRROR, "u", "Running"));
+        let own = pod(HASH, "1", "Pending");
+        let mirror = pod(MIRROR, "u", "Running");
         let mut shown = HashMap::new();
         let found = mirror_of(&[Arc::clone(&mirror)], &own);
         let first = show(&mut shown, &own, found.clone());

@@ -106,7 +106,9 @@ fn victims(pod: &Pod, others: &[Arc<Pod>], lack: Shortfall) -> Result<Vec<Arc<Po
         let less = others.iter().filter(|other| can_preempt(pod, other));
         less.filter(|other| config::qos_class(other) == class).cloned().collect()
     };
-    let (best_effort, burstable, guaranteed) = (of("BestEffort"), of("Burstable"), of("Guaranteed"));
+    let best_effort = of("BestEffort");
+    let burstable = of("Burstable");
+    let guaranteed = of("Guaranteed");
     let missing = lack.without(best_effort.iter().chain(&burstable).chain(&guaranteed));
     if !missing.is_none() {
         return Err(missing);
@@ -139,7 +141,8 @@ impl Worker {
             let grace = Duration::from_secs(model::grace_seconds(victim).unsigned_abs());
             longest = longest.max(grace);
             self.event(victim, EventType::Warning, REASON, MESSAGE);
-            let (reason, message) = (REASON.to_owned(), MESSAGE.to_owned());
+            let reason = REASON.to_owned();
+            let message = MESSAGE.to_owned();
             self.handle.end(
                 model::uid(victim),
                 Termination { reason, message, refused: false, grace: Some(grace), is_disruption: true },

@@ -96,8 +96,10 @@ impl Worker {
 
     /// Builds the callback for probe events. It must not keep the worker alive.
     fn probe_callback(&self, pod: &Pod, spec: &ContainerSpec, id: &str, labels: Probed) -> probes::Callback {
-        let (recorder, object) = (self.recorder.clone(), model::reference(pod, Some(spec)));
-        let (wake, id) = (Arc::clone(&self.wake), id.to_owned());
+        let recorder = self.recorder.clone();
+        let object = model::reference(pod, Some(spec));
+        let wake = Arc::clone(&self.wake);
+        let id = id.to_owned();
         let found = self.probe_results.clone();
         Arc::new(move |kind, new_event| match new_event {
             ProbeEvent::Attempt(is_good, took) => {

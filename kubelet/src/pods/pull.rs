@@ -186,7 +186,8 @@ impl Worker {
     /// The pod's credentials for an image, from its `imagePullSecrets` and from credential providers that use its ServiceAccount.
     async fn credentials(&self, pod: &Pod, image: &str) -> Vec<(RegistryAuth, Credential)> {
         let secrets = pod.spec.as_ref().and_then(|spec| spec.image_pull_secrets.as_deref()).unwrap_or_default();
-        let (mut found, mut missing) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut missing = Vec::new();
         for reference in secrets.iter().filter(|reference| !reference.name.is_empty()) {
             let secret: Result<Value, _> = self.options.client.get(SECRETS, model::namespace(pod), &reference.name).await;
             let Ok(secret) = secret else {
@@ -231,7 +232,8 @@ impl providers::Owner for Owner<'_> {
         let namespace = model::namespace(self.pod);
         let found: ServiceAccount =
             self.worker.options.client.get(SERVICE_ACCOUNTS, namespace, self.account).await.map_err(|error| error.to_string())?;
-        let (uid, annotations) = (found.metadata.uid.unwrap_or_default(), found.metadata.annotations.unwrap_or_default());
+        let uid = found.metadata.uid.unwrap_or_default();
+        let annotations = found.metadata.annotations.unwrap_or_default();
         Ok(Account { name: format!("{namespace}/{}", self.account), uid, annotations })
     }
 

@@ -38,7 +38,8 @@ fn resources<'a>(room: &Capacity, pods: impl Iterator<Item = &'a Arc<Pod>>) -> [
 pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: Recorder) {
     // Do not subtract the eviction thresholds, so that pods are evicted before they reach the cgroup limit.
     let room = crate::allocatable::allocatable(&options.capacity, &options.configuration.reserved, &Default::default());
-    let (mut given, mut is_reported) = (None, false);
+    let mut given = None;
+    let mut is_reported = false;
     loop {
         let active: Vec<_> = pods.list().into_iter().filter(|pod| !model::is_over(pod)).collect();
         let wanted = resources(&room, active.iter());
@@ -52,7 +53,8 @@ pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: 
             }
             given = has_all.then_some(wanted);
             if has_all && !std::mem::replace(&mut is_reported, true) {
-                let (node, kind) = (node::reference(&options.node_name), EventType::Normal);
+                let node = node::reference(&options.node_name);
+                let kind = EventType::Normal;
                 recorder.event(&node, kind, "NodeAllocatableEnforced", "Updated Node Allocatable limit across pods");
             }
         }

@@ -145,7 +145,8 @@ impl Input<'_> {
     fn container_status(&self, spec: &ContainerSpec, initial: &str) -> Value {
         let newest = self.newest(&spec.name).filter(|newest| newest.state != ContainerState::Created);
         let waiting = self.waiting.get(&spec.name);
-        let (mut state, mut last) = (self.absent(spec, initial), json!({}));
+        let mut state = self.absent(spec, initial);
+        let mut last = json!({});
         if let Some((reason, message)) = waiting {
             state = json!({ "waiting": { "reason": reason, "message": message } });
             last = newest.map_or(json!({}), |newest| self.terminated(newest));

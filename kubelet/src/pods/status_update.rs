@@ -145,7 +145,8 @@ mod tests {
             let status = json!({"containerStatuses": [{"name": "a", "state": {"waiting": waiting}}]});
             reported_waiting_reason(&status, "a")
         };
-        let (reason, message) = ("CreateContainerConfigError", "secret \"nope\" not found");
+        let reason = "CreateContainerConfigError";
+        let message = "secret \"nope\" not found";
         assert_eq!(reported(json!({"reason": reason, "message": message})), Some((reason.to_owned(), message.to_owned())));
         assert_eq!(
             reported(json!({"reason": "ContainerCreating"})),

@@ -122,7 +122,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_hook_keeps_running_until_container_exits() {
-        let (second, ticks) = (Duration::from_secs(1), std::cell::Cell::new(0));
+        let second = Duration::from_secs(1);
+        let ticks = std::cell::Cell::new(0);
         let hook = async |most| {
             while ticks.get() < most {
                 tokio::time::sleep(second).await;

@@ -174,7 +174,8 @@ impl Worker {
         if is_over && !std::mem::replace(&mut volumes.are_released, true) {
             volumes.refresh.shutdown().await;
             // Release in the background, so that a slow driver does not block the handling of a deletion.
-            let (worker, pod) = (Arc::clone(self), Arc::clone(&now.pod));
+            let worker = Arc::clone(self);
+            let pod = Arc::clone(&now.pod);
             tokio::spawn(async move { worker.release_volumes(&pod).await });
         }
         while volumes.refresh.try_join_next().is_some() {}
@@ -182,7 +183,8 @@ impl Worker {
         let is_wanted = !is_over && !now.removed && !model::is_deleted(&now.pod) && crate::volumes::changes(&now.pod);
         if volumes.is_due && is_wanted && volumes.refresh.is_empty() {
             (volumes.is_due, volumes.refreshed) = (false, Instant::now());
-            let (worker, pod) = (Arc::clone(self), Arc::clone(&now.pod));
+            let worker = Arc::clone(self);
+            let pod = Arc::clone(&now.pod);
             volumes.refresh.spawn(async move { worker.refresh_volumes(&pod).await });
         }
     }

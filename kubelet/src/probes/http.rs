@@ -55,7 +55,8 @@ fn next(at: &Url, answer: &Response) -> Option<Url> {
 }
 
 async fn get_once(url: &Url, headers: &[HTTPHeader]) -> Result<Response, String> {
-    let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or(80));
+    let host = url.host_str().unwrap_or_default();
+    let port = url.port_or_known_default().unwrap_or(80);
     let address = host.trim_matches(['[', ']']);
     let stream = TcpStream::connect((address, port)).await.map_err(|error| {
         let refused = error.kind() == std::io::ErrorKind::ConnectionRefused;

@@ -38,7 +38,8 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
     }
 
     async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
-        let (began, handler) = (Instant::now(), config.runtime_handler.clone());
+        let began = Instant::now();
+        let handler = config.runtime_handler.clone();
         let result = timed("run_podsandbox", self.0.run_sandbox(config)).await;
         metrics::sandbox_run(&handler, result.is_err(), began.elapsed());
         result

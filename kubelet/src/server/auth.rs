@@ -190,7 +190,8 @@ impl Authorizer {
                 return Ok(Ok(()));
             }
         }
-        let (name, all) = (user["username"].as_str().unwrap_or_default(), subresources.join(" "));
+        let name = user["username"].as_str().unwrap_or_default();
+        let all = subresources.join(" ");
         let words = format!("Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{all}])");
         Ok(Err((StatusCode::FORBIDDEN, words)))
     }

@@ -85,7 +85,8 @@ where
 {
     let count = watch::Sender::new(0);
     let service = service_fn(|request| {
-        let (under_way, answer) = (InFlight::begin(&count), answer(request));
+        let under_way = InFlight::begin(&count);
+        let answer = answer(request);
         async move { Ok::<_, Infallible>(answer.await.map(|body| Counted { body, _under_way: under_way })) }
     });
     let builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());

@@ -151,7 +151,8 @@ mod tests {
         let status = |state: Value, last: Value| json!({"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": state, "lastState": last});
         let ended = |id: &str| json!({"terminated": {"exitCode": 1, "containerID": format!("kontiki://{id}")}});
         let crashed = || json!({"waiting": {"reason": "CrashLoopBackOff"}});
-        let (first, second) = (container("a", 0, ContainerState::Exited), container("b", 1, ContainerState::Exited));
+        let first = container("a", 0, ContainerState::Exited);
+        let second = container("b", 1, ContainerState::Exited);
         let running = container("b", 1, ContainerState::Running);
         check(status(crashed(), ended("a")), std::slice::from_ref(&first), "a", Some("a"));
         check(status(crashed(), ended("b")), &[first.clone(), second], "b", Some("b"));

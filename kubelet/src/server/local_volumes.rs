@@ -14,7 +14,9 @@ pub async fn answer(options: &Options, method: &Method, name: &str) -> Response<
     if let Some(reason) = names::dns_subdomain(name).first() {
         return text(StatusCode::BAD_REQUEST, format!("{name:?} is not a valid volume name: {reason}"));
     }
-    let (root, volume, is_deleted) = (options.root.clone(), name.to_owned(), *method == Method::DELETE);
+    let root = options.root.clone();
+    let volume = name.to_owned();
+    let is_deleted = *method == Method::DELETE;
     let is_read = *method == Method::GET;
     let work = move || {
         if is_read {

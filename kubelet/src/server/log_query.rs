@@ -54,7 +54,8 @@ fn refuse(code: StatusCode, errors: &[FieldError]) -> Result<(), Refusal> {
 impl LogQuery {
     /// Parses the parameters. Returns the default value if none is set.
     fn parse(query: &Query) -> Result<Self, Refusal> {
-        let (mut errors, queries) = (Vec::new(), query.all("query"));
+        let mut errors = Vec::new();
+        let queries = query.all("query");
         // A name with a slash refers to a file.
         let is_file = |name: &String| name.contains(['/', '\\']);
         let (files, services): (Vec<String>, Vec<String>) =
@@ -70,7 +71,8 @@ impl LogQuery {
             }
             time
         };
-        let (since, until) = (time("sinceTime"), time("untilTime"));
+        let since = time("sinceTime");
+        let until = time("untilTime");
         let mut number = |name: &str| {
             let text = query.get(name).filter(|text| !text.is_empty())?;
             let number = text.parse().ok();
@@ -79,7 +81,8 @@ impl LogQuery {
             }
             number
         };
-        let (boot, lines) = (number("boot"), number("tailLines"));
+        let boot = number("boot");
+        let lines = number("tailLines");
         refuse(StatusCode::BAD_REQUEST, &errors)?;
         let pattern = query.get("pattern").unwrap_or_default().to_owned();
         Ok(Self { services, files, since, until, lines, boot, pattern })

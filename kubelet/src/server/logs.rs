@@ -169,7 +169,8 @@ pub fn last_lines(path: &Path, lines: usize, bytes: usize) -> String {
     let read = || -> io::Result<Vec<u8>> {
         let end = tail::end_of(&mut std::fs::File::open(path)?)?;
         let offset = usize::try_from(tail::offset(&mut io::Cursor::new(&end), end.len() as u64, lines)?).unwrap_or(0);
-        let (mut printer, mut out) = (Printer::new(LogOptions::default()), Vec::new());
+        let mut printer = Printer::new(LogOptions::default());
+        let mut out = Vec::new();
         end[offset..].split(|byte| *byte == b'\n').for_each(|entry| printer.entry(entry, &mut out));
         Ok(out)
     };
@@ -194,7 +195,8 @@ mod tests {
     fn show_of(log: &str, query: &Query) -> String {
         let wanted = LogOptions::parse(query, "2026-01-01T00:00:04Z".parse().unwrap()).unwrap();
         let offset = wanted.tail.map_or(0, |lines| tail::offset(&mut io::Cursor::new(log), log.len() as u64, lines).unwrap());
-        let (mut printer, mut out) = (Printer::new(wanted), Vec::new());
+        let mut printer = Printer::new(wanted);
+        let mut out = Vec::new();
         log.as_bytes()[usize::try_from(offset).unwrap()..]
             .split(|byte| *byte == b'\n')
             .for_each(|entry| printer.entry(entry, &mut out));

@@ -116,7 +116,8 @@ impl Server {
         let listener = std::net::TcpListener::bind(options.listen).map_err(listen)?;
         listener.set_nonblocking(true).map_err(listen)?;
         let auth = auth::Authorizer::new(options.client.clone(), &options.node_name);
-        let (runtime, rates) = (Arc::clone(&options.runtime), Mutex::default());
+        let runtime = Arc::clone(&options.runtime);
+        let rates = Mutex::default();
         let mut counted = Registry::default();
         process::register(&mut counted);
         crate::metrics::register(&mut counted);
@@ -124,7 +125,8 @@ impl Server {
         let mut probes = Registry::default();
         crate::metrics::register_probes(&mut probes);
         let started = jiff::Timestamp::now();
-        let (options, strangers) = (options.clone(), Semaphore::new(UNTRUSTED_CONNECTIONS_MAX));
+        let options = options.clone();
+        let strangers = Semaphore::new(UNTRUSTED_CONNECTIONS_MAX);
         let shared = Arc::new(Shared {
             runtime,
             pods,
@@ -200,7 +202,8 @@ async fn connect(shared: Arc<Shared>, stream: TcpStream, handshake: OwnedSemapho
         Some(shared.untrusted_connections.try_acquire().map_err(|_| "too many untrusted connections")?)
     };
     let answer = |request: Request<Incoming>| {
-        let (shared, subject) = (Arc::clone(&shared), subject.clone());
+        let shared = Arc::clone(&shared);
+        let subject = subject.clone();
         let token_streams = token_streams.clone();
         async move {
             let is_head = request.method() == Method::HEAD;
@@ -307,7 +310,8 @@ impl Shared {
 
     /// Serves the node's logs, by path or by service name.
     async fn system_logs(&self, path: &str, query: &Query) -> Response<Body> {
-        let (directory, configuration) = (system_logs::folder(&self.options.logs), &self.options.configuration);
+        let directory = system_logs::folder(&self.options.logs);
+        let configuration = &self.options.configuration;
         if !configuration.system_logs {
             return text(StatusCode::METHOD_NOT_ALLOWED, "logs endpoint is disabled.\n");
         }
@@ -347,7 +351,8 @@ impl Shared {
             return text(StatusCode::BAD_REQUEST, "you must specify at least 1 of command");
         }
         let wanted = streams::StreamOptions::of(query);
-        let (runtime, sent_request) = (Arc::clone(&self.runtime), ExecRequest { command, stdin: wanted.stdin, tty: wanted.tty });
+        let runtime = Arc::clone(&self.runtime);
+        let sent_request = ExecRequest { command, stdin: wanted.stdin, tty: wanted.tty };
         let begin = async move { runtime.exec(&container.id, sent_request).await };
         streams::answer(wanted, request, Box::new(|| Box::pin(begin)))
     }

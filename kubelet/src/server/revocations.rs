@@ -25,7 +25,8 @@ pub fn read(file: &Path) -> std::io::Result<Revocations> {
 
 /// Keeps `list` and `file` up to date, and sets `save_error` while the file is not. Never returns.
 pub async fn follow(client: &Client, file: &Path, list: &watch::Sender<Revocations>, save_error: &watch::Sender<Option<String>>) {
-    let (mut pause, mut is_saved) = (PAUSE, true);
+    let mut pause = PAUSE;
+    let mut is_saved = true;
     loop {
         let path = format!("{PATH}?known={}", list.borrow().digest());
         let response = client.request(Method::GET, path, "", Bytes::new()).await;
@@ -49,6 +50,7 @@ pub async fn follow(client: &Client, file: &Path, list: &watch::Sender<Revocatio
 }
 
 async fn save(file: &Path, list: &watch::Sender<Revocations>) -> anyhow::Result<()> {
-    let (file, text) = (file.to_owned(), serde_json::to_vec(&*list.borrow())?);
+    let file = file.to_owned();
+    let text = serde_json::to_vec(&*list.borrow())?;
     tokio::task::spawn_blocking(move || write_atomically(&file, &text, SECRET)).await?
 }

@@ -67,7 +67,8 @@ pub(super) async fn inside(directory: &Path, place: &str) -> io::Result<PathBuf>
 }
 
 async fn list(directory: &Path) -> io::Result<Response<Body>> {
-    let (mut entries, mut names) = (fs::read_dir(directory).await?, Vec::new());
+    let mut entries = fs::read_dir(directory).await?;
+    let mut names = Vec::new();
     while let Some(entry) = entries.next_entry().await? {
         let end = if entry.file_type().await?.is_dir() { "/" } else { "" };
         names.push(format!("{}{end}", entry.file_name().to_string_lossy()));

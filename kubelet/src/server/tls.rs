@@ -101,11 +101,13 @@ impl Trust {
         chain: Vec<CertificateDer<'static>>,
         verified_by: Arc<Tls>,
     ) -> (Option<Subject>, BoxFuture<'static, ()>) {
-        let (mut tls, mut revocations) = (self.current.subscribe(), self.revocations.subscribe());
+        let mut tls = self.current.subscribe();
+        let mut revocations = self.revocations.subscribe();
         let presented = chain.first().and_then(subject);
         let valid = presented.filter(|(subject, not_before)| !revocations.borrow().is_revoked(&subject.name, *not_before));
         let Some((subject, not_before)) = valid else { return (None, Box::pin(std::future::pending())) };
-        let (name, connected) = (subject.name.clone(), UnixTime::now());
+        let name = subject.name.clone();
+        let connected = UnixTime::now();
         let expiry = expiry(&chain, Timestamp::now());
         let withdrawn = async move {
             let is_untrusted = |tls: &Arc<Tls>| {
@@ -156,14 +158,17 @@ mod tests {
     use super::*;
 
     fn new_ca() -> (String, Issuer<'static, KeyPair>) {
-        let (key, mut parameters) = (KeyPair::generate().unwrap(), CertificateParams::default());
+        let key = KeyPair::generate().unwrap();
+        let mut parameters = CertificateParams::default();
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         (parameters.self_signed(&key).unwrap().pem(), Issuer::new(parameters, key))
     }
 
     #[tokio::test]
     async fn connection_ends_with_its_expiry_its_revocation_or_its_ca() {
-        let (directory, (old, issuer), (new, _)) = (tempfile::tempdir().unwrap(), new_ca(), new_ca());
+        let directory = tempfile::tempdir().unwrap();
+        let (old, issuer) = new_ca();
+        let (new, _) = new_ca();
         let path = directory.path().join("ca.crt");
         let write = |pem: &str| write_atomically(&path, pem.as_bytes(), PUBLIC).unwrap();
         write(&old);
@@ -178,7 +183,8 @@ mod tests {
             let leaf = parameters.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
             trust.identify(vec![leaf.der().clone()], trust.refresh())
         };
-        let ((_, carol), (_, mut dave)) = (connect("carol"), connect("dave"));
+        let (_, carol) = connect("carol");
+        let (_, mut dave) = connect("dave");
         assert!(connect("expired").1.now_or_never().is_some());
         trust.revocations.send_modify(|list| list.insert(Revocation::new("carol", None, Timestamp::now())));
         assert!(carol.now_or_never().is_some());

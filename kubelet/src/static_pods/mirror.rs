@@ -105,7 +105,8 @@ fn mirror(pod: &Pod, node: &Value) -> Value {
     mirror["apiVersion"] = json!("v1");
     mirror["kind"] = json!("Pod");
     mirror["metadata"]["annotations"][MIRROR] = json!(annotation(pod, HASH));
-    let (name, uid) = (&node["metadata"]["name"], &node["metadata"]["uid"]);
+    let name = &node["metadata"]["name"];
+    let uid = &node["metadata"]["uid"];
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid, "controller": true});
     mirror["metadata"]["ownerReferences"] = json!([owner]);
     mirror

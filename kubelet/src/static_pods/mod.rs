@@ -65,14 +65,16 @@ pub fn start(
             return cancel.cancelled().await;
         };
         let removals = Arc::new(Removals::new());
-        let (mut known, mut since) = (Files::new(), FirstSeen::new());
+        let mut known = Files::new();
+        let mut since = FirstSeen::new();
         let mut period = tokio::time::interval(PERIOD);
         loop {
             tokio::select! {
                 _ = period.tick() => {}
                 () = cancel.cancelled() => return,
             }
-            let (looked, removals) = (dir.clone(), Arc::clone(&removals));
+            let looked = dir.clone();
+            let removals = Arc::clone(&removals);
             let look = move || {
                 let removed = removals.take(&looked);
                 files(&looked).map(|files| (files, removed))
@@ -90,7 +92,8 @@ pub fn start(
                 continue;
             }
             note(&mut since, &files, &removed, Timestamp::now());
-            let (paths, node) = (since.clone(), node_name.clone());
+            let paths = since.clone();
+            let node = node_name.clone();
             let pods = tokio::task::spawn_blocking(move || pods(&paths, &node)).await.unwrap_or_default();
             known = files;
             let publish = |last_reported: &mut Option<Arc<Vec<Arc<Pod>>>>| {
@@ -214,7 +217,8 @@ mod tests {
     #[test]
     fn removed_and_restored_file_counts_as_new() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, other) = (directory.path().join("a.yaml"), directory.path().join("b.yaml"));
+        let path = directory.path().join("a.yaml");
+        let other = directory.path().join("b.yaml");
         [&path, &other].iter().for_each(|path| fs::write(path, text("a")).unwrap());
         let removals = Removals::new();
         let mut since = FirstSeen::new();

@@ -216,7 +216,8 @@ mod tests {
         let next = MemoryManager::new(root.path(), &machine, Some(&reserved));
         assert_eq!((next.of("4", "a").as_deref(), next.held_by("4", "a")[0].size), (Some("1-2"), 12 << 20));
         assert_eq!(next.allocatable()[0].size, 6 << 20);
-        let (free, pod) = (MemoryManager::new(root.path(), &machine, None), pod("7", "1Mi"));
+        let free = MemoryManager::new(root.path(), &machine, None);
+        let pod = pod("7", "1Mi");
         assert!(free.wanted(&pod, model::containers(&pod).iter()).is_empty(), "the memory manager is disabled");
     }
 }

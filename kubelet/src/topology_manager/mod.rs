@@ -193,7 +193,8 @@ mod tests {
 
     #[test]
     fn resources_that_fit_one_numa_node_are_aligned_on_it() {
-        let (processors, devices) = (of(2, 4, [1, 2, 4, 4]), of(1, 1, [1, 0, 1, 1]));
+        let processors = of(2, 4, [1, 2, 4, 4]);
+        let devices = of(1, 1, [1, 0, 1, 1]);
         for policy in [Policy::BestEffort, Policy::Restricted, Policy::SingleNode] {
             assert_eq!(
                 placement(policy, false).merge_hints(&[processors.clone(), devices.clone()]),

@@ -151,7 +151,8 @@ mod tests {
     #[test]
     fn target_of_tampered_data_link_is_not_deleted() {
         let place = tempfile::tempdir().unwrap();
-        let (directory, other) = (place.path().join("v"), place.path().join("other"));
+        let directory = place.path().join("v");
+        let other = place.path().join("other");
         fs::create_dir_all(other.join("a")).unwrap();
         for target in [other.clone(), "../other".into(), "..".into(), "..x/../../other".into()] {
             write(&directory, &entries(&[("a", "1")]), None).unwrap();

@@ -65,7 +65,8 @@ const PROTECTION: &str = "kubernetes.io/pvc-protection";
 
 /// Returns an error message if the pod may not use the PVC.
 fn refusal(pod: &Pod, volume: &Volume, claim: &PersistentVolumeClaim) -> Option<String> {
-    let (metadata, namespace) = (&claim.metadata, model::namespace(pod));
+    let metadata = &claim.metadata;
+    let namespace = model::namespace(pod);
     let name = metadata.name.as_deref().unwrap_or_default();
     let is_protected = metadata.finalizers.iter().flatten().any(|finalizer| finalizer == PROTECTION);
     if metadata.deletion_timestamp.is_some() && !is_protected {
@@ -158,7 +159,8 @@ fn place(volume: &PersistentVolume, growth: Option<PendingExpansion>, is_read: b
     let name = volume.metadata.name.clone().unwrap_or_default();
     let read_only = is_read || !modes.is_empty() && modes.iter().all(|mode| mode == "ReadOnlyMany");
     if let Some(host) = &spec.host_path {
-        let (path, kind) = (host.path.clone(), host.type_.clone().unwrap_or_default());
+        let path = host.path.clone();
+        let kind = host.type_.clone().unwrap_or_default();
         return Ok(VolumeSource::Node(NodeVolume { name, path, kind, read_only, file_system: None, growth: None }));
     }
     let is_block = spec.volume_mode.as_deref() == Some("Block");
@@ -217,7 +219,9 @@ mod tests {
             serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": spec})).unwrap()
         };
         let on_node = |source, path: &str, kind: &str, file_system: Option<&str>| {
-            let (path, kind, file_system) = (path.into(), kind.into(), file_system.map(str::to_owned));
+            let path = path.into();
+            let kind = kind.into();
+            let file_system = file_system.map(str::to_owned);
             assert_eq!(
                 place(&volume(source), None, false).unwrap(),
                 VolumeSource::Node(NodeVolume { name: "v".to_owned(), path, kind, read_only: true, file_system, growth: None })

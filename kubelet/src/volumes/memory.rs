@@ -56,7 +56,8 @@ pub fn make_huge(at: &Path, page: u64) -> io::Result<()> {
     if is_mounted(at) {
         return Ok(());
     }
-    let (flags, options) = (MsFlags::MS_NOSUID | MsFlags::MS_NODEV, format!("pagesize={page},mode=0777"));
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    let options = format!("pagesize={page},mode=0777");
     Ok(mount(Some("hugetlbfs"), at, Some("hugetlbfs"), flags, Some(options.as_str()))?)
 }
 

@@ -99,7 +99,8 @@ pub struct ClaimMount {
 pub fn claim_directories(pod: &Pod, directories: &VolumePaths, csi: &Arc<Csi>) -> Vec<ClaimMount> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let directory = |volume: &Volume| {
-        let (claim, path) = (claims::claim_name(pod, volume)?, directories.get(&volume.name)?.clone());
+        let claim = claims::claim_name(pod, volume)?;
+        let path = directories.get(&volume.name)?.clone();
         let driver = Arc::new(StatsCache::new(csi));
         Some(ClaimMount { volume: volume.name.clone(), claim, path, is_query_in_flight: Arc::default(), driver })
     };
@@ -244,7 +245,8 @@ pub fn group(pod: &Pod) -> Option<u32> {
 
 /// Applies `fsGroup` ownership to a volume according to the pod's `fsGroupChangePolicy`.
 pub async fn apply_fs_group(path: &Path, group: u32, pod: &Pod) -> Result<(), String> {
-    let (target, only_on_mismatch) = (path.to_owned(), ownership::only_on_mismatch(pod));
+    let target = path.to_owned();
+    let only_on_mismatch = ownership::only_on_mismatch(pod);
     let given = tokio::task::spawn_blocking(move || ownership::apply(&target, group, only_on_mismatch)).await;
     given.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
@@ -376,7 +378,8 @@ mod tests {
             let containers = json!([{"name": "a", "resources": {"limits": limits}}]);
             huge_page(&serde_json::from_value(json!({"spec": {"containers": containers}})).unwrap(), medium)
         };
-        let (small, both) = (json!({"hugepages-2Mi": "4Mi"}), json!({"hugepages-2Mi": "4Mi", "hugepages-1Gi": "1Gi"}));
+        let small = json!({"hugepages-2Mi": "4Mi"});
+        let both = json!({"hugepages-2Mi": "4Mi", "hugepages-1Gi": "1Gi"});
         assert_eq!((page("", both.clone()), page("Memory", both.clone())), (Ok(None), Ok(None)));
         assert_eq!(
             (page("HugePages", small.clone()), page("HugePages-1Gi", both.clone())),
@@ -388,7 +391,9 @@ mod tests {
     #[tokio::test]
     #[ignore = "needs root"]
     async fn empty_projected_source_is_ignored() {
-        let (root, client, tokens) = (tempfile::tempdir().unwrap(), testing::client(&[]), Tokens::default());
+        let root = tempfile::tempdir().unwrap();
+        let client = testing::client(&[]);
+        let tokens = Tokens::default();
         let csi = Csi::without_drivers(&client, root.path());
         let access = Access {
             client: &client,
@@ -424,7 +429,8 @@ mod tests {
                 Access { client, tokens: &tokens, objects: &objects::Objects::new(client.clone()), csi: &csi, is_refresh };
             prepare(&access, &pod(colour), root.path(), &Sources::default()).await
         };
-        let (there, gone) = (testing::client(&[(CONFIG_MAPS, "n", "c", json!({"data": {"key": "1"}}))]), testing::client(&[]));
+        let there = testing::client(&[(CONFIG_MAPS, "n", "c", json!({"data": {"key": "1"}}))]);
+        let gone = testing::client(&[]);
         let errors = prepare(&gone, "red", false).await.errors;
         let expected = "MountVolume.SetUp failed for volume \"gone\" : configmap \"c\" not found".to_owned();
         assert_eq!(errors, [("FailedMount", expected)]);

@@ -44,7 +44,8 @@ impl Export {
     /// The export of a PersistentVolume; `None` if it is not NFS.
     pub fn persistent(volume: &PersistentVolume, read_only: bool) -> Option<Self> {
         let spec = volume.spec.as_ref()?;
-        let (name, options) = (volume.metadata.name.as_deref(), spec.mount_options.as_deref());
+        let name = volume.metadata.name.as_deref();
+        let options = spec.mount_options.as_deref();
         Some(Self::new(name.unwrap_or_default(), spec.nfs.as_ref()?, options.unwrap_or_default(), read_only))
     }
 

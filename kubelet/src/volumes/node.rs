@@ -125,7 +125,8 @@ mod tests {
     #[tokio::test]
     async fn fs_group_is_applied_once_by_first_pod() {
         let root = tempfile::tempdir().unwrap();
-        let (disk, file) = (root.path().join("disk"), root.path().join("disk/key"));
+        let disk = root.path().join("disk");
+        let file = root.path().join("disk/key");
         fs::create_dir(&disk).unwrap();
         fs::write(&file, "").unwrap();
         let group = nix::unistd::getgid().as_raw();

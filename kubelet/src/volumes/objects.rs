@@ -134,7 +134,8 @@ impl Objects {
     }
 
     fn unchanged(&self, reference: &Reference) -> Option<Contents> {
-        let (followed, (_, namespace, name)) = (self.followed.lock(), reference);
+        let followed = self.followed.lock();
+        let (_, namespace, name) = reference;
         let watch = followed.get(reference).filter(|watch| watch.latest.is_watching())?;
         let (version, contents) = watch.fetched.as_ref()?;
         (watch.latest.get(namespace, name)?.metadata.resource_version == *version).then(|| contents.clone())
@@ -224,7 +225,8 @@ mod tests {
     async fn refresh_reuses_contents_only_while_the_watch_shows_their_version() {
         let object = |version: &str| json!({"metadata": {"resourceVersion": version}, "data": {"key": version}});
         let serving = |version| testing::client(&[(CONFIG_MAPS, "n", "c", object(version))]);
-        let (mut objects, reference) = (Objects::new(serving("1")), (CONFIG_MAPS, "n".to_owned(), "c".to_owned()));
+        let mut objects = Objects::new(serving("1"));
+        let reference = (CONFIG_MAPS, "n".to_owned(), "c".to_owned());
         objects.follow("pod", &[reference.clone()].into(), &Subscriber::default());
         for (stored, watched, is_refresh, expected, why) in [
             ("1", "1", true, "1", "nothing is cached"),

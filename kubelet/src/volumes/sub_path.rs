@@ -148,7 +148,8 @@ mod tests {
     #[ignore = "needs root"]
     fn sub_path_mount_is_unaffected_by_symlink_swap() {
         let directory = tempfile::tempdir().unwrap();
-        let (volume, at) = (directory.path().join("v"), directory.path().join(FOLDER).join("v/c/0"));
+        let volume = directory.path().join("v");
+        let at = directory.path().join(FOLDER).join("v/c/0");
         fs::create_dir_all(volume.join("part")).unwrap();
         fs::write(volume.join("part/own"), "own").unwrap();
         fs::write(volume.join("file"), "a file").unwrap();

@@ -117,7 +117,8 @@ mod tests {
         let answer = json!({"spec": {"expirationSeconds": 3600}, "status": {"token": "t", "expirationTimestamp": "then"}});
         let (token, life) = read(&answer, 86_400).unwrap();
         assert_eq!(read(&json!({}), 600), None);
-        let (tokens, began) = (Tokens::default(), Instant::now());
+        let tokens = Tokens::default();
+        let began = Instant::now();
         tokens.keep("a".into(), token.clone(), life, began);
         let after = |seconds| began + Duration::from_secs(seconds);
         assert_eq!((tokens.fresh("a", after(2879)), tokens.fresh("a", after(2880))), (Some(token.clone()), None));
@@ -128,7 +129,8 @@ mod tests {
 
     #[test]
     fn forced_renewal_keeps_the_token_as_a_fallback() {
-        let (tokens, now) = (Tokens::default(), Instant::now());
+        let tokens = Tokens::default();
+        let now = Instant::now();
         tokens.keep("a".into(), Token { text: "t".into(), expires: String::new() }, USED_MAX, now);
         assert!(tokens.fresh("a", now).is_some());
         tokens.renew_all(now);

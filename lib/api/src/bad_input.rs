@@ -98,7 +98,8 @@ proptest! {
 
     #[test]
     fn arbitrary_objects_and_patches_do_not_panic(object in any_json(), patch in any_json(), operations in proptest::collection::vec(any_operation(), 0..6)) {
-        let (object, type_) = (json!({"kind": "Pod", "apiVersion": "v1", "spec": object["spec"], "metadata": object["metadata"]}), pods().type_().unwrap());
+        let object = json!({"kind": "Pod", "apiVersion": "v1", "spec": object["spec"], "metadata": object["metadata"]});
+        let type_ = pods().type_().unwrap();
         let _ = decode::decode(object.to_string().as_bytes(), Expected::of(pods()).unwrap(), FieldValidation::Warn);
         for (kind, body) in [
             (PatchType::Strategic, patch.to_string()),
@@ -117,7 +118,9 @@ proptest! {
     fn arbitrary_apply_configurations_do_not_panic(live in any_json(), config in any_json()) {
         use crate::managed::{Application, OneVersion, Owned, Writer, apply};
         let pod = |value: &Value| json!({"kind": "Pod", "apiVersion": "v1", "spec": value["spec"], "metadata": {"name": "x"}});
-        let (live, config, none) = (pod(&live), pod(&config), FieldSet::default());
+        let live = pod(&live);
+        let config = pod(&config);
+        let none = FieldSet::default();
         let writer = Writer { manager: "m", api_version: "v1", subresource: "", now: jiff::Timestamp::UNIX_EPOCH };
         let application = Application { config: &config, writer, kind: "Pod", force: true, ignored: &none };
         let owned = Owned::of(pods().type_().unwrap());
@@ -160,12 +163,14 @@ const LONG: [Long; 9] = [
         assert!(patched.object["metadata"]["labels"].get("a").is_none());
     }),
     ("many owners", many_owners, |body| {
-        let (owned, mut pod) = (managed::Owned::of(pods().type_().unwrap()), serde_json::from_slice::<Value>(body).unwrap());
+        let owned = managed::Owned::of(pods().type_().unwrap());
+        let mut pod = serde_json::from_slice::<Value>(body).unwrap();
         managed::created(&owned, &mut pod, &FieldSet::default(), &WRITER);
         assert_eq!(pod["metadata"]["managedFields"].as_array().unwrap().len(), 10);
     }),
     ("many fields below a long name", long_name, |body| {
-        let (owned, config) = (managed::Owned::of(pods().type_().unwrap()), serde_json::from_slice::<Value>(body).unwrap());
+        let owned = managed::Owned::of(pods().type_().unwrap());
+        let config = serde_json::from_slice::<Value>(body).unwrap();
         let ignored = &FieldSet::default();
         let application = managed::Application { config: &config, writer: WRITER, kind: "Pod", force: false, ignored };
         assert!(managed::apply(&owned, &managed::OneVersion(&owned), None, &application).is_ok());
@@ -184,7 +189,8 @@ fn retained_keys(count: usize) -> Vec<u8> {
 
 fn many_owners(count: usize) -> Vec<u8> {
     let owner = |number: usize| {
-        let (manager, fields) = (number.to_string(), json!({"f:status": {}}));
+        let manager = number.to_string();
+        let fields = json!({"f:status": {}});
         json!({"manager": manager, "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1", "fieldsV1": fields})
     };
     json!({"metadata": {"managedFields": (0..count / 5).map(owner).collect::<Value>()}}).to_string().into_bytes()
@@ -209,7 +215,8 @@ fn many_fields(count: usize) -> Vec<u8> {
 fn messages(depth: usize) -> Vec<u8> {
     let mut backwards = Vec::new();
     for _ in 0..depth {
-        let (mut head, mut length) = (vec![0x0a], backwards.len());
+        let mut head = vec![0x0a];
+        let mut length = backwards.len();
         while length >= 0x80 {
             head.push((length & 0x7f) as u8 | 0x80);
             length >>= 7;

@@ -194,7 +194,8 @@ mod tests {
     #[test]
     fn addresses_and_offsets_round_trip() {
         for (range, place, address) in [("10.244.0.0/16", 258, "10.244.1.2"), ("fd00:1::/64", 0x1_0002, "fd00:1::1:2")] {
-            let (range, address) = (Cidr::parse(range).unwrap(), address.parse().unwrap());
+            let range = Cidr::parse(range).unwrap();
+            let address = address.parse().unwrap();
             assert_eq!((range.address(place), range.place(address)), (Some(address), Some(place)));
             assert_eq!((range.address(1 << range.host_bits()), range.place("::1".parse().unwrap())), (None, None));
         }

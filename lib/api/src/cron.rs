@@ -181,7 +181,8 @@ fn has(bits: u64, value: i8) -> bool {
 
 impl Fields {
     fn has_day(&self, day: i8, weekday: i8) -> bool {
-        let (day, weekday) = (has(self.days, day), has(self.weekdays, weekday));
+        let day = has(self.days, day);
+        let weekday = has(self.weekdays, weekday);
         // If both day fields are restricted, either may match.
         if self.any_day.0 || self.any_day.1 { day && weekday } else { day || weekday }
     }

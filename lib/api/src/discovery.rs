@@ -311,7 +311,8 @@ mod tests {
             }
             document
         };
-        let (ours, theirs) = (in_order(ours), in_order(theirs));
+        let ours = in_order(ours);
+        let theirs = in_order(theirs);
         for (ours, theirs) in ours["items"].as_array().unwrap().iter().zip(theirs["items"].as_array().unwrap()) {
             assert_eq!(ours, theirs);
         }

@@ -9,7 +9,8 @@ pub fn human_seconds(seconds: i64) -> String {
         return "<invalid>".into();
     }
     let seconds = seconds.max(0);
-    let (minutes, hours) = (seconds / 60, seconds / 3600);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
     let pair = |large: i64, unit: &str, small: i64, small_unit: &str| {
         if small == 0 { format!("{large}{unit}") } else { format!("{large}{unit}{small}{small_unit}") }
     };

@@ -28,9 +28,11 @@ impl NodeSelectorTerm {
     #[must_use]
     pub fn parse(term: &Value) -> Self {
         let read = |name: &str| -> Option<Vec<Requirement>> { list(&term[name]).map(requirement).collect() };
-        let (labels, fields) = (read("matchExpressions"), read("matchFields"));
+        let labels = read("matchExpressions");
+        let fields = read("matchFields");
         let unknown = labels.is_none() || fields.is_none();
-        let (labels, fields) = (labels.unwrap_or_default(), fields.unwrap_or_default());
+        let labels = labels.unwrap_or_default();
+        let fields = fields.unwrap_or_default();
         Self { impossible: unknown || labels.is_empty() && fields.is_empty(), labels, fields }
     }
 
@@ -69,7 +71,8 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
 
 fn requirement(expression: &Value) -> Option<Requirement> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (key, values) = (text(&expression["key"]), list(&expression["values"]).map(text).collect::<Vec<_>>());
+    let key = text(&expression["key"]);
+    let values = list(&expression["values"]).map(text).collect::<Vec<_>>();
     let bound = || values.first().and_then(|value| value.parse().ok());
     Some(match expression["operator"].as_str()? {
         "In" => Requirement::In(key, values),

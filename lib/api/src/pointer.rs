@@ -55,7 +55,8 @@ pub fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
 #[must_use]
 pub fn field<'a>(object: &'a Value, path: &str) -> &'a Value {
     // Most validation lookups have one segment and find nothing, so setting up `split` would cost more than the lookup.
-    let (mut outer, mut rest) = (object, path);
+    let mut outer = object;
+    let mut rest = path;
     while let Value::Object(members) = outer {
         let Some(dot) = rest.bytes().position(|byte| byte == b'.') else { return members.get(rest).unwrap_or(&Value::Null) };
         (outer, rest) = (members.get(&rest[..dot]).unwrap_or(&Value::Null), &rest[dot + 1..]);

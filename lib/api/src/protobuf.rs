@@ -66,7 +66,8 @@ pub fn decode(bytes: &[u8]) -> Result<Value, ProtobufError> {
 pub fn decode_stored(bytes: &[u8], older: impl Fn(&str, &str) -> Option<&'static Type>) -> Result<Value, ProtobufError> {
     let unknown = bytes.strip_prefix(MAGIC).ok_or(if bytes.is_empty() { ProtobufError::Empty } else { ProtobufError::Magic })?;
     let type_meta = FieldReader::bytes_of(unknown, 1)?;
-    let (api_version, kind) = (text(FieldReader::bytes_of(type_meta, 1)?)?, text(FieldReader::bytes_of(type_meta, 2)?)?);
+    let api_version = text(FieldReader::bytes_of(type_meta, 1)?)?;
+    let kind = text(FieldReader::bytes_of(type_meta, 2)?)?;
     let raw = FieldReader::bytes_of(unknown, 2)?;
     let of = type_of(&api_version, &kind)
         .or_else(|| older(&api_version, &kind))
@@ -190,7 +191,9 @@ fn value(shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, 
 
 fn int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
     let mut parts = FieldReader(bytes);
-    let (mut is_text, mut number, mut words) = (false, 0_i64, String::new());
+    let mut is_text = false;
+    let mut number = 0_i64;
+    let mut words = String::new();
     while let Some((field, wire)) = parts.next()? {
         match (field, wire) {
             (1, Wire::Number(kind)) => is_text = kind == 1,
@@ -204,7 +207,8 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
 
 fn time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
     let mut parts = FieldReader(bytes);
-    let (mut seconds, mut nanoseconds) = (0_i64, 0_i32);
+    let mut seconds = 0_i64;
+    let mut nanoseconds = 0_i32;
     while let Some((field, wire)) = parts.next()? {
         match (field, wire) {
             (1, Wire::Number(value)) => seconds = value.cast_signed(),

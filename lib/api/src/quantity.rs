@@ -60,7 +60,8 @@ impl Quantity {
         if self.nano % NANO != 0 || self.nano.abs() < 1024 * NANO {
             return self.to_string();
         }
-        let (mut number, mut index) = (self.nano / NANO, 0);
+        let mut number = self.nano / NANO;
+        let mut index = 0;
         while number % 1024 == 0 && index + 1 < SUFFIXES.len() {
             number /= 1024;
             index += 1;
@@ -192,7 +193,8 @@ pub fn canonical(text: &str) -> Result<String, QuantityError> {
     }
     let exponent_form = text.find(['e', 'E']).is_some_and(|at| at + 1 < text.len());
     if exponent_form && quantity.nano != 0 {
-        let (mut number, mut exponent) = (quantity.nano, -9);
+        let mut number = quantity.nano;
+        let mut exponent = -9;
         while number % 1000 == 0 {
             number /= 1000;
             exponent += 3;
@@ -205,7 +207,8 @@ pub fn canonical(text: &str) -> Result<String, QuantityError> {
 /// Formats with the largest decimal suffix that gives an integer.
 impl fmt::Display for Quantity {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (mut number, mut index) = (self.nano, 0);
+        let mut number = self.nano;
+        let mut index = 0;
         if number == 0 {
             return formatter.write_str("0");
         }

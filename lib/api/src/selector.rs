@@ -170,7 +170,8 @@ pub fn quoted(selector: &Value) -> String {
     let labels: String = labels.into_iter().map(|(key, value)| format!("{key}: {value},")).collect();
     let requirement = |one: &Value| {
         let values: Vec<String> = one["values"].as_array().into_iter().flatten().map(text).collect();
-        let (key, operator) = (text(&one["key"]), text(&one["operator"]));
+        let key = text(&one["key"]);
+        let operator = text(&one["operator"]);
         format!("LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{}],}},", values.join(" "))
     };
     let requirements: String = selector["matchExpressions"].as_array().into_iter().flatten().map(requirement).collect();

@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn statusz_reports_start_time_uptime_and_paths() {
-        let (now, paths) = ("2026-03-01T11:02:03Z".parse().unwrap(), ["/metrics/slis", "/api/v1", "/healthz", "/metrics"]);
+        let now = "2026-03-01T11:02:03Z".parse().unwrap();
+        let paths = ["/metrics/slis", "/api/v1", "/healthz", "/metrics"];
         let text = statusz(component(), &paths, now, "text/html, */*;q=0.8").unwrap();
         assert!(text.body.starts_with("\nkubelet statusz\nWarning: "), "{}", text.body);
         assert!(text.body.contains("\nStarted: Sun Mar  1 10:00:00 UTC 2026\nUp: 1 hr 02 min 03 sec\n"), "{}", text.body);

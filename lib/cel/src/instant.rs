@@ -25,7 +25,8 @@ impl Instant {
     #[must_use]
     pub fn parse(text: &str) -> Option<(Self, Offset)> {
         let parts = Pieces::parse(text).ok()?;
-        let (time, offset) = (parts.time()?, parts.to_numeric_offset()?);
+        let time = parts.time()?;
+        let offset = parts.to_numeric_offset()?;
         let utc = parts.date().to_datetime(time).checked_sub(seconds(offset)).ok()?;
         Some((Self(utc), offset))
     }
@@ -79,7 +80,8 @@ impl Instant {
         if offset == Offset::UTC {
             return self.to_string();
         }
-        let (local, minutes) = (self.0.checked_add(seconds(offset)).unwrap_or(self.0), offset.seconds() / 60);
+        let local = self.0.checked_add(seconds(offset)).unwrap_or(self.0);
+        let minutes = offset.seconds() / 60;
         let sign = if minutes < 0 { '-' } else { '+' };
         format!("{local}{sign}{:02}:{:02}", minutes.abs() / 60, minutes.abs() % 60)
     }

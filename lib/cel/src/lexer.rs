@@ -126,7 +126,8 @@ impl<'a> Lexer<'a> {
     }
 
     fn number(&mut self) -> Result<Token, Issue> {
-        let (rest, at) = (self.rest(), self.at);
+        let rest = self.rest();
+        let at = self.at;
         let invalid = |lexer: &Self, kind: &str| lexer.issue(at, format!("invalid {kind} literal"));
         if let Some(digits) = rest.strip_prefix("0x").or_else(|| rest.strip_prefix("0X")) {
             let length = digits.find(|c: char| !c.is_ascii_hexdigit()).unwrap_or(digits.len());
@@ -212,7 +213,8 @@ impl<'a> Lexer<'a> {
 fn string_prefix(rest: &str) -> Option<(usize, bool, bool)> {
     let quoted = |text: &str| text.starts_with(['"', '\'']);
     let mut letters = rest.char_indices();
-    let (mut raw, mut bytes) = (false, false);
+    let mut raw = false;
+    let mut bytes = false;
     for _ in 0..=2 {
         let (at, letter) = letters.next()?;
         match letter {

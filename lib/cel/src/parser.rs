@@ -227,13 +227,15 @@ impl Parser {
 
     /// `.field` and `.?field`.
     fn selection(&mut self, operand: Expr) -> Result<Expr, Issue> {
-        let (at, optional) = (self.at(), matches!(self.take(), Token::Sign(".?")));
+        let at = self.at();
+        let optional = matches!(self.take(), Token::Sign(".?"));
         let field = self.field()?;
         Expr::new(at, Kind::Select { operand: Box::new(operand), field, test: false, optional })
     }
 
     fn index(&mut self, operand: Expr) -> Result<Expr, Issue> {
-        let (at, optional) = (self.at(), matches!(self.take(), Token::Sign("[?")));
+        let at = self.at();
+        let optional = matches!(self.take(), Token::Sign("[?"));
         let index = Box::new(self.expression()?);
         self.expect("]")?;
         Expr::new(at, Kind::Index { operand: Box::new(operand), index, optional })

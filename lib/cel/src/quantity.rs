@@ -60,7 +60,8 @@ impl Quantity {
     }
 
     fn of(nanos: i128) -> Self {
-        let (whole, fraction) = (nanos / ONE, (nanos % ONE).unsigned_abs());
+        let whole = nanos / ONE;
+        let fraction = (nanos % ONE).unsigned_abs();
         let text = if fraction == 0 {
             whole.to_string()
         } else {

@@ -57,7 +57,9 @@ fn receiver(name: &'static str) -> (Option<Type>, &'static str) {
 
 /// Splits at commas outside angle brackets.
 fn split(text: &str) -> Vec<&str> {
-    let (mut depth, mut start, mut parts) = (0, 0, Vec::new());
+    let mut depth = 0;
+    let mut start = 0;
+    let mut parts = Vec::new();
     for (at, letter) in text.char_indices() {
         match letter {
             '<' => depth += 1,

@@ -241,7 +241,8 @@ fn double_text(value: f64) -> String {
 
 /// Formats a duration in seconds, such as `1.5s`.
 pub fn duration_text(duration: SignedDuration) -> String {
-    let (seconds, nanos) = (duration.as_secs(), duration.subsec_nanos().unsigned_abs());
+    let seconds = duration.as_secs();
+    let nanos = duration.subsec_nanos().unsigned_abs();
     if nanos == 0 {
         return format!("{seconds}s");
     }

@@ -19,7 +19,8 @@ const SAFE_SYSCTLS: &str = "ip_local_port_range ip_local_reserved_ports ip_unpri
 impl Builder<'_> {
     pub fn add_container(&mut self) {
         let service = self.service;
-        let (mut command, mut arguments) = (words(&service.get("entrypoint")), words(&service.get("command")));
+        let mut command = words(&service.get("entrypoint"));
+        let mut arguments = words(&service.get("command"));
         // An empty list clears the image's value in Compose, but keeps it in Kubernetes.
         if command.as_ref().is_some_and(|words| words.iter().all(String::is_empty)) {
             command = arguments.take().filter(|words| !words.is_empty());
@@ -58,7 +59,8 @@ impl Builder<'_> {
 
     /// Returns the image if it comes from `build`.
     pub fn add_image(&mut self) -> Option<String> {
-        let (build, image) = (self.service.get("build"), self.service.get("image"));
+        let build = self.service.get("build");
+        let image = self.service.get("image");
         let policy = match self.service.get("pull_policy").one_of(&["always", "missing", "if_not_present", "never", "build"]) {
             Some("always") => "Always",
             Some("never" | "build") => "Never",
@@ -76,8 +78,10 @@ impl Builder<'_> {
     }
 
     fn environment(&self) -> Variables {
-        let (files, outer) = (self.project.files, &self.project.variables);
-        let (mut found, mut own) = (Variables::new(), Variables::new());
+        let files = self.project.files;
+        let outer = &self.project.variables;
+        let mut found = Variables::new();
+        let mut own = Variables::new();
         let declared = self.service.get("environment").entries();
         for (name, value) in &declared {
             let value = value.text().or(outer.get(*name).map(String::as_str));
@@ -85,8 +89,8 @@ impl Builder<'_> {
         }
         let visible: Variables = own.clone().into_iter().chain(outer.clone()).collect();
         for file in self.service.get("env_file").items() {
-            let (is_required, is_raw) =
-                (file.get("required").flag().unwrap_or(true), file.get("format").one_of(&["raw"]).is_some());
+            let is_required = file.get("required").flag().unwrap_or(true);
+            let is_raw = file.get("format").one_of(&["raw"]).is_some();
             let path = file.get("path").required().text().map(|path| self.project.path(path));
             if let Some(path) = path.filter(|path| is_required || project::exists(files, path))
                 && let Some(bytes) = file.check(project::read(files, &path))
@@ -123,7 +127,8 @@ impl Builder<'_> {
         };
         let command: Vec<String> = shell.iter().chain(&words[1..]).copied().map(literal).collect();
         let seconds = |key: &str| check.get(key).seconds().filter(|seconds| *seconds > 0);
-        let (interval, timeout) = (seconds("interval").unwrap_or(HEALTH_SECONDS), seconds("timeout").unwrap_or(HEALTH_SECONDS));
+        let interval = seconds("interval").unwrap_or(HEALTH_SECONDS);
+        let timeout = seconds("timeout").unwrap_or(HEALTH_SECONDS);
         let probe = |period: i32, failures: i32| json!({"exec": {"command": command}, "periodSeconds": period, "timeoutSeconds": timeout, "failureThreshold": failures});
         // A container is never killed before its first success: a database may be initializing or recovering its volume.
         self.container["startupProbe"] = probe(seconds("start_interval").unwrap_or(interval.min(5)), i32::MAX);
@@ -147,7 +152,10 @@ fn words(field: &Field<'_>) -> Option<Vec<String>> {
 
 /// Splits a command line as Compose does. Unlike in a shell, `#` starts no comment, and `\n` and `\t` are control characters.
 fn split(line: &str) -> Result<Vec<String>> {
-    let (mut words, mut word, mut quote, mut characters) = (Vec::new(), None::<String>, None::<char>, line.chars());
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None::<char>;
+    let mut characters = line.chars();
     while let Some(character) = characters.next() {
         match (quote, character) {
             (None | Some('"'), '\\') => {

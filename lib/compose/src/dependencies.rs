@@ -74,7 +74,8 @@ fn dependencies(service: &Field<'_>, enabled: &[&str]) -> Vec<Dependency> {
                 Some("service_completed_successfully") => Condition::Completed,
                 _ => Condition::Started,
             };
-        let (is_required, restarts) = (entry.get("required").flag().unwrap_or(true), entry.get("restart").is_true());
+        let is_required = entry.get("required").flag().unwrap_or(true);
+        let restarts = entry.get("restart").is_true();
         if enabled.contains(&name) {
             found.push(Dependency { service: name.to_owned(), condition, is_required, restarts });
         } else if is_required {

@@ -51,7 +51,8 @@ fn statement(rest: &mut &str, is_raw: bool, scope: Scope<'_>) -> Result<Option<(
 
 /// Returns the value up to the closing quote, and the text after it.
 fn unquote(text: &str, quote: char) -> Result<(String, &str)> {
-    let (mut value, mut characters) = (String::new(), text.chars());
+    let mut value = String::new();
+    let mut characters = text.chars();
     while let Some(character) = characters.next() {
         if character == quote {
             return Ok((value, characters.as_str()));

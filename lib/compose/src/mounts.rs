@@ -44,7 +44,8 @@ impl<'a> Builder<'a> {
         }
         for entry in service.get("tmpfs").items() {
             let mut parts = entry.text().unwrap_or_default().split([':', ',']);
-            let (path, mut size) = (parts.next(), None);
+            let path = parts.next();
+            let mut size = None;
             for option in parts {
                 match option.strip_prefix("size=").and_then(quantity) {
                     None => entry.warn(format!("the option {option} has no effect")),
@@ -80,7 +81,8 @@ impl<'a> Builder<'a> {
 
     /// The key and the top-level definition that an entry's `source` refers to.
     fn definition(&self, entry: &Field<'a>, section: &str) -> Option<(&'a str, Field<'a>)> {
-        let (key, definitions) = (entry.get("source").required().text()?, self.root.get(section));
+        let key = entry.get("source").required().text()?;
+        let definitions = self.root.get(section);
         if definitions.value.get(key).is_none() {
             entry.refuse(format!("{key:?} is not defined in the top-level `{section}`"));
             return None;
@@ -159,9 +161,11 @@ impl<'a> Builder<'a> {
             return None;
         }
         let context = || format!("cannot copy {} (use a named volume, or put it in the image)", path.display());
-        let (mut data, mut items) = (json!({}), Vec::new());
+        let mut data = json!({});
+        let mut items = Vec::new();
         for (index, file) in entry.check(self.project.files.tree(&path).with_context(context))?.iter().enumerate() {
-            let (key, mode) = (format!("file-{index}"), if file.is_executable { 0o555 } else { 0o444 });
+            let key = format!("file-{index}");
+            let mode = if file.is_executable { 0o555 } else { 0o444 };
             data[&key] = STANDARD.encode(&file.contents).into();
             mount["subPath"] = file.path.is_empty().then_some(KEY).into();
             items.push(json!({"key": key, "path": mount["subPath"].as_str().unwrap_or(&file.path), "mode": mode}));
@@ -188,7 +192,8 @@ impl<'a> Builder<'a> {
         let (key, definition) = self.definition(entry, section)?;
         definition.forbid("driver driver_opts template_driver", "use `file` or `environment`");
         definition.ignore("labels", "they are not stored");
-        let ((name, is_external), sources) = (identify(key, &definition), definition.present("file environment content"));
+        let (name, is_external) = identify(key, &definition);
+        let sources = definition.present("file environment content");
         definition.refuse_unread();
         let name = match (&sources[..], is_external) {
             ([], true) => {
@@ -229,7 +234,8 @@ pub fn claim_spec() -> Value {
 
 /// The name of a top-level definition, and whether it is external.
 fn identify<'a>(key: &'a str, definition: &Field<'a>) -> (&'a str, bool) {
-    let (name, external) = (definition.get("name").text().unwrap_or(key), definition.get("external"));
+    let name = definition.get("name").text().unwrap_or(key);
+    let external = definition.get("external");
     if external.value.is_object() { (external.get("name").text().unwrap_or(name), true) } else { (name, external.is_true()) }
 }
 

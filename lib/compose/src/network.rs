@@ -37,7 +37,8 @@ impl Port {
 
 impl<'a> Builder<'a> {
     pub fn add_resolver(&mut self) {
-        let (service, pod) = (self.service, &mut self.pod["spec"]);
+        let service = self.service;
+        let pod = &mut self.pod["spec"];
         if service.get("network_mode").one_of(&["bridge", "default", "host"]) == Some("host") {
             service.get("network_mode").warn("the host is the node; to reach a local cluster from this machine, use `ports`");
             service.ignore("hostname", "the container has the node's name");
@@ -76,9 +77,12 @@ impl<'a> Builder<'a> {
 
     /// Adds a Service for each name, and up to two for the published ports. Returns whether a port is meant for loopback only.
     pub fn add_services(&mut self, workload: &Value, claimed: &mut Claimed) -> bool {
-        let (name, field) = (object_name(self.name), self.service.get("ports"));
-        let ((published, needs_loopback), (exposed, _)) = (ports(&field), ports(&self.service.get("expose")));
-        let (mut fixed, mut chosen) = (Vec::new(), Vec::new());
+        let name = object_name(self.name);
+        let field = self.service.get("ports");
+        let (published, needs_loopback) = ports(&field);
+        let (exposed, _) = ports(&self.service.get("expose"));
+        let mut fixed = Vec::new();
+        let mut chosen = Vec::new();
         for port in &published {
             match port.published {
                 Some(number) if claimed.ports.insert((number, port.protocol.clone())) => fixed.push(port.at(number)),
@@ -157,7 +161,8 @@ fn address(text: &str) -> Option<IpAddr> {
 
 /// Also returns whether an entry has a loopback address.
 fn ports(list: &Field<'_>) -> (BTreeSet<Port>, bool) {
-    let (mut ports, mut needs_loopback) = (BTreeSet::new(), false);
+    let mut ports = BTreeSet::new();
+    let mut needs_loopback = false;
     for entry in list.items() {
         let parts = if let Some(short) = entry.value.as_str() {
             let (rest, protocol) = short.split_once('/').unwrap_or((short, ""));

@@ -40,7 +40,9 @@ pub struct Project<'a> {
 
 impl<'a> Project<'a> {
     pub fn load(options: &Options, files: &'a dyn Files) -> Result<Self> {
-        let (report, mut variables, mut paths) = (Report::default(), options.environment.clone(), options.files.clone());
+        let report = Report::default();
+        let mut variables = options.environment.clone();
+        let mut paths = options.files.clone();
         if paths.is_empty() {
             read_variables(options, &options.directory, files, &mut variables, &report)?;
             paths = match variables.get("COMPOSE_FILE").filter(|list| !list.is_empty()) {

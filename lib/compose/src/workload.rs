@@ -23,11 +23,13 @@ enum Restart {
 impl Builder<'_> {
     /// Consumes the pod and the container. Also returns the state in which the service is up.
     pub fn workload(&mut self) -> (Value, Condition) {
-        let (deploy, name, restart) = (self.service.get("deploy"), object_name(self.name), restart(self.service));
+        let deploy = self.service.get("deploy");
+        let name = object_name(self.name);
+        let restart = restart(self.service);
         let mode = deploy.get("mode").one_of(&["replicated", "global", "replicated-job"]);
         let replicas = deploy.get("replicas").count().or(self.service.get("scale").count()).unwrap_or(1);
-        let (is_global, completes) =
-            (mode == Some("global"), mode == Some("replicated-job") || self.is_awaited(Condition::Completed));
+        let is_global = mode == Some("global");
+        let completes = mode == Some("replicated-job") || self.is_awaited(Condition::Completed);
         let is_job = completes || restart == Some(Restart::Never);
         if is_global && (is_job || self.has_claims()) {
             deploy.get("mode").refuse("a global service must keep running, and cannot have named volumes; use `replicas`");
@@ -183,6 +185,7 @@ fn constraint(text: &str) -> Option<Value> {
         ("node.platform.arch", "aarch64") => "arm64",
         (_, value) => value,
     };
-    let (key, operator) = (node_label(attribute.trim())?, if is_equal { "In" } else { "NotIn" });
+    let key = node_label(attribute.trim())?;
+    let operator = if is_equal { "In" } else { "NotIn" };
     Some(json!({"key": key, "operator": operator, "values": [value]}))
 }

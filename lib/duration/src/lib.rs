@@ -43,7 +43,8 @@ pub fn parse_nanos(text: &str) -> Result<i64, Error> {
 /// Splits a duration without a sign into numbers, each with its unit in nanoseconds.
 fn terms(text: &str) -> Result<Vec<(&str, i128)>, Error> {
     let is_numeric = |character: char| character.is_ascii_digit() || character == '.';
-    let (mut rest, mut terms) = (if text == "0" { "0s" } else { text }, Vec::new());
+    let mut rest = if text == "0" { "0s" } else { text };
+    let mut terms = Vec::new();
     while !rest.is_empty() || terms.is_empty() {
         let (number, after) = rest.split_at(rest.find(|character| !is_numeric(character)).unwrap_or(rest.len()));
         let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));

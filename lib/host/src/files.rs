@@ -110,7 +110,8 @@ mod tests {
     #[test]
     fn symlink_at_temporary_path_is_not_followed() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, other) = (directory.path().join("config"), directory.path().join("other"));
+        let path = directory.path().join("config");
+        let other = directory.path().join("other");
         fs::write(&other, "somebody else's").unwrap();
         std::os::unix::fs::symlink(&other, directory.path().join(format!("config.{}.tmp", std::process::id()))).unwrap();
         write_atomically(&path, b"key", SECRET).unwrap();

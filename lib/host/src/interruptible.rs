@@ -107,7 +107,8 @@ mod tests {
 
     #[tokio::test]
     async fn interrupt_fails_a_pending_read_and_later_writes() {
-        let ((near, mut far), (interrupt, interrupted)) = (tokio::io::duplex(8), tokio::sync::oneshot::channel::<()>());
+        let (near, mut far) = tokio::io::duplex(8);
+        let (interrupt, interrupted) = tokio::sync::oneshot::channel::<()>();
         let mut near = Interruptible::new(near, async move { interrupted.await.unwrap() });
         far.write_u8(7).await.unwrap();
         assert_eq!(near.read_u8().await.unwrap(), 7);

@@ -23,7 +23,8 @@ impl Lock {
     pub fn take(kubeconfig: &Path, deadline: Duration) -> Result<Self> {
         let mut path = kubeconfig.as_os_str().to_owned();
         path.push(".lock");
-        let (path, end) = (PathBuf::from(path), Instant::now() + deadline);
+        let path = PathBuf::from(path);
+        let end = Instant::now() + deadline;
         loop {
             match OpenOptions::new().write(true).create_new(true).mode(0o000).open(&path) {
                 Ok(_) => return Ok(Self(path)),

@@ -34,7 +34,8 @@ impl Durations {
     }
 
     pub fn observe(&self, duration: Duration) {
-        let (shared, taken) = (&*self.0, nanoseconds(duration));
+        let shared = &*self.0;
+        let taken = nanoseconds(duration);
         // The bucket index is the number of doublings from the first bound to the duration.
         let doublings = taken.div_ceil(shared.first).max(1).next_power_of_two().trailing_zeros() as usize;
         if let Some(count) = shared.counts.get(doublings.min(shared.counts.len() - 1)) {
@@ -76,7 +77,8 @@ mod tests {
 
     #[test]
     fn encoding_matches_prometheus_client_histogram() {
-        let (ours, theirs) = (Durations::doubling(Duration::from_micros(100), 5), doubling(0.0001, 5));
+        let ours = Durations::doubling(Duration::from_micros(100), 5);
+        let theirs = doubling(0.0001, 5);
         for microseconds in [0, 1, 99, 100, 101, 200, 300, 1600, 1601, 5_000_000] {
             let duration = Duration::from_micros(microseconds);
             ours.observe(duration);

@@ -57,7 +57,8 @@ impl Stats {
 
     fn now() -> Option<Self> {
         let of_system = |name| sysconf(name).ok().flatten().map(|value| value as f64);
-        let (own, machine) = (fs::read_to_string("/proc/self/stat").ok()?, fs::read_to_string("/proc/stat").ok()?);
+        let own = fs::read_to_string("/proc/self/stat").ok()?;
+        let machine = fs::read_to_string("/proc/stat").ok()?;
         Self::read(&own, &machine, of_system(SysconfVar::CLK_TCK)?, of_system(SysconfVar::PAGE_SIZE)?)
     }
 }
@@ -65,7 +66,8 @@ impl Stats {
 /// Parses IP bytes received and sent from `/proc/self/net/netstat`. As in the Go client, they cover the whole network namespace.
 fn network_bytes(netstat: &str) -> (f64, f64) {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt:"));
-    let (names, values) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
+    let names = lines.next().unwrap_or_default();
+    let values = lines.next().unwrap_or_default();
     let value = |wanted: &str| {
         let mut fields = names.split_whitespace().zip(values.split_whitespace());
         fields.find(|(name, _)| *name == wanted).and_then(|(_, value)| value.parse().ok()).unwrap_or_default()

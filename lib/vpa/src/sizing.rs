@@ -131,11 +131,13 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
         let size = |(index, container): (usize, &Container), factor: (i64, i64)| {
             let policy = Some(autoscaler.spec.policy(&container.name)).filter(|policy| policy.controls(resource))?;
             let recommendation = recommendations.iter().find(|one| one.container_name == container.name)?;
-            let (current, limit) = (container.resources.requests[resource], container.resources.limits[resource]);
+            let current = container.resources.requests[resource];
+            let limit = container.resources.limits[resource];
             let limit = limit.filter(|limit| *limit > 0);
             let scaled_limit = limit.filter(|_| policy.scales_limits());
             let base = current.filter(|current| *current > 0).or(limit).unwrap_or(1);
-            let (mut min, mut max) = (container_range.min.max(1), container_range.max);
+            let mut min = container_range.min.max(1);
+            let mut max = container_range.max;
             if let Some(limit) = scaled_limit {
                 max = scale(max, base, limit);
             } else if let Some(limit) = limit {
@@ -194,7 +196,8 @@ pub fn select(pod: &PodSpec, sizes: &[Size], limit_ranges: &[Value], is_wanted: 
 fn totals(pod: &PodSpec, resource: Resource, sizes: &[Size]) -> (i64, i64) {
     let total = |current: fn(&Requirements) -> Amounts, new: fn(&Size) -> Option<i64>| {
         let amount = |container: &Container| current(&container.resources)[resource].unwrap_or(0);
-        let (mut sidecars, mut peak) = (0_i64, 0);
+        let mut sidecars = 0_i64;
+        let mut peak = 0;
         for container in &pod.init_containers {
             peak = peak.max(sidecars.saturating_add(amount(container)));
             if container.restart_policy == "Always" {

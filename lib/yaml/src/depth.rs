@@ -27,7 +27,8 @@ pub fn exceeds(text: &[u8], limit: usize) -> bool {
     if text.iter().filter(|byte| matches!(byte, b'[' | b'{')).count() <= limit {
         return false;
     }
-    let (mut depths, mut previous) = ([0_usize; STATES.len()], '\n');
+    let mut depths = [0_usize; STATES.len()];
+    let mut previous = '\n';
     for character in String::from_utf8_lossy(text).chars() {
         let open = STATES.into_iter().zip(std::mem::take(&mut depths)).filter(|(_, depth)| *depth > 0);
         let mut reach = |(state, depth): (State, usize)| depths[state as usize] = depths[state as usize].max(depth);

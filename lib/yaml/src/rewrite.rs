@@ -39,7 +39,9 @@ pub fn rename_redefined_anchors(text: &mut Cow<'_, [u8]>) -> Result<(), String> 
     }
     let mut masked = text.to_vec();
     candidates.keys().for_each(|at| masked[*at] = MASK);
-    let (mut renamed, mut copied, mut budget) = (Vec::new(), 0, PARSED_BYTES_MAX);
+    let mut renamed = Vec::new();
+    let mut copied = 0;
+    let mut budget = PARSED_BYTES_MAX;
     let mut definitions = BTreeMap::new();
     while let Some((&at, &name)) =
         error_offset(&masked).and_then(|at| candidates.get_key_value(&at)).filter(|(at, _)| **at >= copied)

@@ -31,7 +31,10 @@ pub struct Source<'a> {
 impl<'a> Source<'a> {
     /// Cuts a stream at the `---` or `...` line that ends its first document.
     pub fn first_document(stream: &'a [u8]) -> Self {
-        let (mut end, mut has_begun, mut has_start_marker, mut redefines_standard_tags) = (0, false, false, false);
+        let mut end = 0;
+        let mut has_begun = false;
+        let mut has_start_marker = false;
+        let mut redefines_standard_tags = false;
         for line in stream.split_inclusive(|byte| matches!(byte, b'\n' | b'\r')) {
             let is_marker =
                 (line.starts_with(b"---") || line.starts_with(b"...")) && line.get(3).is_none_or(u8::is_ascii_whitespace);

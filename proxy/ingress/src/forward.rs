@@ -96,12 +96,14 @@ pub async fn forward(
     *response.version_mut() = Version::HTTP_11;
     let client = Arc::clone(client);
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let (near, far) = (on_upgrade.ok_or(StatusCode::BAD_GATEWAY)?, hyper::upgrade::on(&mut response));
+        let near = on_upgrade.ok_or(StatusCode::BAD_GATEWAY)?;
+        let far = hyper::upgrade::on(&mut response);
         tokio::spawn(tunnel(near, far, spec.read_timeout_ms.map_or(STREAM_TIMEOUT, duration), (client, connection)));
         return Ok(response.map(|_| ResponseBody::Local(None)));
     }
     headers::remove_hop_by_hop(response.headers_mut());
-    let (connection, upload) = (Some((endpoint, connection)), exchange.upload);
+    let connection = Some((endpoint, connection));
+    let upload = exchange.upload;
     let download = |body| Box::new(Download { body, client, connection, upload, read_timeout, deadline, waiting: None });
     Ok(response.map(download).map(ResponseBody::Backend))
 }
@@ -127,7 +129,8 @@ fn rewrite(
     protocol: Protocol,
     upgrade: Option<HeaderValue>,
 ) -> Option<()> {
-    let (target, is_chunked) = (route.target(request.uri(), spec.path.as_ref())?, request.body().size_hint().exact().is_none());
+    let target = route.target(request.uri(), spec.path.as_ref())?;
+    let is_chunked = request.body().size_hint().exact().is_none();
     let headers = request.headers_mut();
     headers::prepare(headers, client, authority)?;
     headers::apply(&route.spec.request_headers, headers);
@@ -139,7 +142,8 @@ fn rewrite(
         headers.insert(UPGRADE, upgrade);
     }
     let (version, uri) = if pool::is_http2(protocol) {
-        let (scheme, host) = (if protocol == Protocol::Http2Tls { "https" } else { "http" }, headers.remove(HOST)?);
+        let scheme = if protocol == Protocol::Http2Tls { "https" } else { "http" };
+        let host = headers.remove(HOST)?;
         (Version::HTTP_2, Uri::builder().scheme(scheme).authority(host.as_bytes()).path_and_query(target).build().ok()?)
     } else {
         // Without this header, hyper omits the body of a GET.
@@ -155,7 +159,8 @@ fn rewrite(
 
 impl Exchange<'_> {
     async fn run(&mut self, mut request: Request<Upload>) -> Result<(Response<Incoming>, Arc<Endpoint>, Connection), StatusCode> {
-        let (mut failed, mut status) = (Vec::new(), StatusCode::SERVICE_UNAVAILABLE);
+        let mut failed = Vec::new();
+        let mut status = StatusCode::SERVICE_UNAVAILABLE;
         let is_repeatable = self.upload.is_none() && request.method().is_idempotent();
         for attempt in 0..ATTEMPTS {
             let endpoint = self.service.pick(&failed).ok_or(status)?;
@@ -216,7 +221,9 @@ fn until(deadline: Option<Instant>, limit: Duration) -> Result<Duration, StatusC
 
 /// Relays an upgraded connection. `_held` keeps it counted, and lets the backend's side complete its upgrade.
 async fn tunnel(near: OnUpgrade, far: OnUpgrade, idle_timeout: Duration, _held: (Arc<Client>, Connection)) -> hyper::Result<()> {
-    let (near, far, activity) = (split(TokioIo::new(near.await?)), split(TokioIo::new(far.await?)), Notify::new());
+    let near = split(TokioIo::new(near.await?));
+    let far = split(TokioIo::new(far.await?));
+    let activity = Notify::new();
     let both = async { tokio::try_join!(relay(near.0, far.1, &activity), relay(far.0, near.1, &activity)) };
     let idle = async { while timeout(idle_timeout, activity.notified()).await.is_ok() {} };
     tokio::select! {

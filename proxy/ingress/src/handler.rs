@@ -19,7 +19,9 @@ use crate::{
 
 pub async fn handle(request: Request<Incoming>, client: &Arc<Client>) -> Response<ResponseBody> {
     let _busy = Busy::new(client);
-    let (version, is_head, is_grpc) = (request.version(), request.method() == Method::HEAD, headers::is_grpc(request.headers()));
+    let version = request.version();
+    let is_head = request.method() == Method::HEAD;
+    let is_grpc = headers::is_grpc(request.headers());
     let mut response = match dispatch(request, client).await {
         Ok(response) => response,
         Err(status) if is_grpc => grpc_error(status),
@@ -54,7 +56,8 @@ async fn dispatch(request: Request<Incoming>, client: &Arc<Client>) -> Result<Re
 }
 
 fn redirect(uri: &Uri, client: &Client, authority: &Authority, route: &Route, spec: &Redirect) -> Option<Response<ResponseBody>> {
-    let (scheme, host) = (spec.scheme.as_deref().unwrap_or(client.scheme()), spec.host.as_deref().unwrap_or(authority.host()));
+    let scheme = spec.scheme.as_deref().unwrap_or(client.scheme());
+    let host = spec.host.as_deref().unwrap_or(authority.host());
     let port = spec.port.or_else(|| spec.scheme.is_none().then(|| authority.port_u16().unwrap_or(client.port.number)));
     let port = port.filter(|port| *port != headers::default_port(scheme)).map(|port| format!(":{port}")).unwrap_or_default();
     let location = format!("{scheme}://{host}{port}{}", route.target(uri, spec.path.as_ref())?);

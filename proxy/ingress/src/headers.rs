@@ -87,7 +87,8 @@ pub fn prepare(headers: &mut HeaderMap, client: &Client, authority: &Authority) 
         let cookies = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b"; "[..]);
         headers.insert(COOKIE, HeaderValue::try_from(cookies).ok()?);
     }
-    let (host, address) = (HeaderValue::from_str(authority.as_str()).ok()?, &client.address_header);
+    let host = HeaderValue::from_str(authority.as_str()).ok()?;
+    let address = &client.address_header;
     let port = authority.port_u16().unwrap_or_else(|| default_port(client.scheme()));
     headers.insert(HOST, host.clone());
     let values = [address.clone(), address.clone(), HeaderValue::from_static(client.scheme()), host, port.into()];

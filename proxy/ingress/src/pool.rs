@@ -99,7 +99,8 @@ impl Service {
 
 impl Endpoint {
     fn new(address: SocketAddr) -> Self {
-        let (lost, multiplexed) = (CancellationToken::new(), tokio::sync::Mutex::default());
+        let lost = CancellationToken::new();
+        let multiplexed = tokio::sync::Mutex::default();
         Self { address, lost, failed_at: Mutex::default(), idle: Mutex::default(), multiplexed }
     }
 
@@ -150,7 +151,8 @@ impl Endpoint {
             let task = Task(tokio::spawn(connection.with_upgrades()).abort_handle());
             return Ok(Connection::Http1 { sender, protocol, _task: task });
         }
-        let (mut senders, is_tls) = (self.multiplexed.lock().await, protocol == Protocol::Http2Tls);
+        let mut senders = self.multiplexed.lock().await;
+        let is_tls = protocol == Protocol::Http2Tls;
         let slot = &mut senders[usize::from(is_tls)];
         if let Some(sender) = slot.clone().filter(|sender| !sender.is_closed()) {
             return Ok(Connection::Http2(sender));

@@ -36,7 +36,8 @@ struct Server {
 
 /// Serves until an agent stops the proxy and the connections have drained.
 pub async fn run(agents: UnixListener, build: &str, limits: Limits) {
-    let (table, permits) = (Arc::<Table>::default(), Arc::new(Semaphore::new(limits.connections as usize)));
+    let table = Arc::<Table>::default();
+    let permits = Arc::new(Semaphore::new(limits.connections as usize));
     let mut server = Server { table: Arc::clone(&table), limits, permits, listeners: BTreeMap::new() };
     let close_idle = async {
         loop {
@@ -87,7 +88,8 @@ impl Server {
         self.listeners.retain(|listener, _| listeners.contains(listener));
         for (listener, socket) in listeners.iter().zip(sockets) {
             let Entry::Vacant(entry) = self.listeners.entry(*listener) else { continue };
-            let (socket, closing) = (Arc::new(TcpListener::from_std(socket.into())?), CancellationToken::new());
+            let socket = Arc::new(TcpListener::from_std(socket.into())?);
+            let closing = CancellationToken::new();
             let tls = listener.tls.then(|| tls::acceptor(Arc::clone(&self.table), listener.port)).transpose()?;
             let port = Arc::new(Port { number: listener.port, tls, table: Arc::clone(&self.table), limits: self.limits });
             tokio::spawn(connection::accept(Arc::clone(&socket), port, Arc::clone(&self.permits), closing.clone()));

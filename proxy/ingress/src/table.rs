@@ -68,7 +68,8 @@ impl Table {
     }
 
     pub fn apply(&self, update: &Update) -> serde_json::Result<()> {
-        let (mut services, mut shards) = (self.services.lock(), Vec::new());
+        let mut services = self.services.lock();
+        let mut shards = Vec::new();
         for (name, json) in &update.shards {
             let shard = json.as_ref().map(|json| serde_json::from_str(json.get())).transpose()?;
             shards.push((name, shard.map(|shard| compile(shard, &mut services))));
@@ -111,7 +112,8 @@ fn compile(shard: kontiki_routes::Shard, services: &mut Services) -> Shard {
         Some(Arc::new(Holder { source: Arc::clone(&source), host, holding, ports: Arc::clone(&ports) }))
     };
     let holders = shard.holdings.into_iter().flatten().filter_map(holder).collect();
-    let (mut routes, mut certificates) = (Vec::with_capacity(shard.routes.len()), Vec::new());
+    let mut routes = Vec::with_capacity(shard.routes.len());
+    let mut certificates = Vec::new();
     for spec in shard.routes {
         routes
             .push(Arc::new(Route::new(Arc::clone(&source), spec, |port| Arc::clone(services.entry(port.clone()).or_default()))));

@@ -138,7 +138,8 @@ fn answer(message: &[u8]) -> Answer {
 /// Iterates over netlink attributes as (type, value) pairs.
 fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
-        let (length, kind) = (usize::from(two(bytes)?), two(bytes.get(2..)?)?);
+        let length = usize::from(two(bytes)?);
+        let kind = two(bytes.get(2..)?)?;
         let value = bytes.get(4..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or(&[]);
         Some((kind & TYPE, value))
@@ -158,7 +159,8 @@ fn address(addresses: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
 }
 
 fn flow(bytes: &[u8]) -> Option<Flow> {
-    let (original, reply) = (inside(bytes, ORIGINAL)?, inside(bytes, REPLY)?);
+    let original = inside(bytes, ORIGINAL)?;
+    let reply = inside(bytes, REPLY)?;
     let protocol = inside(original, PROTOCOL)?;
     let port = |protocol, which| Some(u16::from_be_bytes(inside(protocol, which)?.get(..2)?.try_into().ok()?));
     Some(Flow {

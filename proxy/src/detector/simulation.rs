@@ -55,7 +55,8 @@ struct Cluster {
 impl Cluster {
     fn new(size: usize, seed: u64) -> Self {
         println!("{size} nodes, seed {seed}");
-        let (ring, mut random): (Ring, _) = ((0..size).map(address).collect(), SmallRng::seed_from_u64(seed));
+        let ring: Ring = (0..size).map(address).collect();
+        let mut random: _ = SmallRng::seed_from_u64(seed);
         let node = |node| Node {
             detector: Detector::new(address(node), ring.clone(), &BTreeSet::new(), random.random()),
             is_on: true,
@@ -64,7 +65,8 @@ impl Cluster {
             inbox: Vec::new(),
             sent: 0,
         };
-        let (nodes, in_flight) = ((0..size).map(node).collect(), vec![Vec::new(); 2].into());
+        let nodes = (0..size).map(node).collect();
+        let in_flight = vec![Vec::new(); 2].into();
         let (verdicts, lost) = Default::default();
         Self { nodes, in_flight, now: 0, loss: 0.05, pauses: 0.0, drops: |_, _, _| false, verdicts, lost, random }
     }
@@ -102,7 +104,8 @@ impl Cluster {
         }
         node.sent += node.detector.outbox.len();
         for (to, packet) in std::mem::take(&mut node.detector.outbox) {
-            let (to, is_echo) = (index(to), matches!(packet, Packet::Probe | Packet::FullSizeProbe));
+            let to = index(to);
+            let is_echo = matches!(packet, Packet::Probe | Packet::FullSizeProbe);
             if self.passes(own, to, packet) && (!is_echo || self.passes(to, own, packet)) {
                 self.in_flight[self.random.random_range(0..2)].push(if is_echo { (to, own, packet) } else { (own, to, packet) });
             }

@@ -45,7 +45,8 @@ struct State {
 
 /// Starts the thread.
 pub fn run(mut options: Options) -> io::Result<()> {
-    let (mut state, mut verified) = (Saved::read(&options.state_file), Saved::read(&options.peers_file));
+    let mut state = Saved::read(&options.state_file);
+    let mut verified = Saved::read(&options.peers_file);
     let work = move || {
         while options.members.has_changed().is_ok() {
             let own = options.members.borrow().as_ref().map(|members| members.own);
@@ -72,7 +73,10 @@ impl Options {
     fn detect(&mut self, own: Ipv4Addr, sockets: &Sockets, state: &mut Saved<State>, verified: &mut Saved<Vec<Ipv4Addr>>) {
         self.failures.clear(Part::Detector);
         let mut detector = Detector::new(own, verified.iter().copied().collect(), &state.unreachable, rand::random());
-        let (start, mut next_tick, mut next_save, mut mtu) = (Instant::now(), Duration::ZERO, Duration::ZERO, 0);
+        let start = Instant::now();
+        let mut next_tick = Duration::ZERO;
+        let mut next_save = Duration::ZERO;
+        let mut mtu = 0;
         self.members.mark_changed();
         while let Ok(has_changed) = self.members.has_changed() {
             if has_changed {

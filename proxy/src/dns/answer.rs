@@ -256,7 +256,8 @@ impl Zone<'_> {
     fn service_of(&self, name: &str) -> Option<&Service> {
         let inner = name.strip_suffix(self.domain)?.strip_suffix(".svc.")?;
         let mut labels = inner.rsplit('.');
-        let (namespace, name) = (labels.next()?.to_owned(), labels.next()?.to_owned());
+        let namespace = labels.next()?.to_owned();
+        let name = labels.next()?.to_owned();
         self.index.service(&(namespace, name)).map(AsRef::as_ref)
     }
 

@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn cached_response_expires_with_its_ttl() {
-        let (mut cache, now) = (Cache::default(), Instant::now());
+        let mut cache = Cache::default();
+        let now = Instant::now();
         let question = ("example.org".to_owned(), 1);
         let mut message = Message::query();
         let name = Name::from_ascii("example.org.").unwrap();

@@ -96,7 +96,8 @@ impl<'a> Loader<'a> {
         }
         self.apply(&config_map.data)?;
         tracing::info!(keys = ?self.applied.keys(), "applied the DNS configuration of ConfigMap {NAMESPACE}/{NAME}");
-        let (file, data) = (self.file.clone(), self.applied.clone());
+        let file = self.file.clone();
+        let data = self.applied.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || write(&file, &data)).await {
             tracing::warn!(path = %self.file.display(), %error, "cannot save the DNS configuration");
         }

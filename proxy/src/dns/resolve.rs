@@ -249,7 +249,8 @@ impl Resolver {
             Record::Txt(text) => RData::TXT(TXT::new(vec![text.clone()])),
             Record::Ns(target) => RData::NS(NS(fqdn(target)?)),
             Record::Soa => {
-                let (server, mail) = (fqdn(&format!("ns.dns.{}", self.domain))?, fqdn(&format!("hostmaster.{}", self.domain))?);
+                let server = fqdn(&format!("ns.dns.{}", self.domain))?;
+                let mail = fqdn(&format!("hostmaster.{}", self.domain))?;
                 RData::SOA(SOA::new(server, mail, 1, 7200, 1800, 86_400, TTL))
             }
         };

@@ -40,7 +40,8 @@ pub struct Router {
 impl Router {
     /// Starts with the default settings, which forward to `node_resolvers`.
     pub fn new(node_resolvers: Vec<SocketAddr>) -> Self {
-        let (node, stub_limit) = (Upstream::new(node_resolvers), Upstream::new(Vec::new()));
+        let node = Upstream::new(node_resolvers);
+        let stub_limit = Upstream::new(Vec::new());
         Self { current: RwLock::new(routes(Settings::default(), &node, &stub_limit)), node, stub_limit }
     }
 

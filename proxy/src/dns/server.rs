@@ -348,7 +348,8 @@ mod tests {
     fn server_starts_once_its_port_is_free() {
         in_a_namespace(|| async {
             Command::new("ip").args(["link", "set", "lo", "up"]).status().await.unwrap();
-            let (address, cancel) = (Ipv4Addr::new(10, 96, 0, 10), CancellationToken::new());
+            let address = Ipv4Addr::new(10, 96, 0, 10);
+            let cancel = CancellationToken::new();
             // The client needs a route to the address.
             set_address("replace", address).await.unwrap();
             let somebody = UdpSocket::bind(("0.0.0.0", PORT)).await.unwrap();

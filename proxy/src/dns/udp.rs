@@ -39,7 +39,8 @@ pub async fn serve(socket: UdpSocket, handler: Arc<impl RequestHandler>, cancel:
     if let Err(error) = setsockopt(&socket, RcvBufForce, &RECEIVE_BUFFER_BYTES) {
         tracing::debug!(%error, "cannot enlarge the receive buffer; bursts of queries may be dropped");
     }
-    let (socket, room) = (Arc::new(socket), Arc::new(Semaphore::new(QUESTIONS_MAX)));
+    let socket = Arc::new(socket);
+    let room = Arc::new(Semaphore::new(QUESTIONS_MAX));
     let mut bytes = vec![0; QUESTION_BYTES_MAX];
     while let Some(received) = cancel.run_until_cancelled(socket.recv_from(&mut bytes)).await {
         let Ok((length, from)) = received else {
@@ -47,7 +48,9 @@ pub async fn serve(socket: UdpSocket, handler: Arc<impl RequestHandler>, cancel:
             continue;
         };
         let Ok(place) = Arc::clone(&room).try_acquire_owned() else { continue };
-        let (question, socket, handler) = (bytes[..length].to_vec(), Arc::clone(&socket), Arc::clone(&handler));
+        let question = bytes[..length].to_vec();
+        let socket = Arc::clone(&socket);
+        let handler = Arc::clone(&handler);
         let answered = async move {
             if let Err(error) = answer(question, from, &socket, &*handler).await {
                 tracing::debug!(%from, %error, "cannot answer a query");

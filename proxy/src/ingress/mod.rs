@@ -152,7 +152,8 @@ impl<'a> Ingress<'a> {
 
     /// Fills the index if neither the Service proxy nor the DNS server does.
     fn watch_slices(&self, cancel: &CancellationToken) -> Reflector<Slice> {
-        let (index, changes) = (Arc::clone(&self.caches.index), Arc::clone(&self.caches.changes));
+        let index = Arc::clone(&self.caches.index);
+        let changes = Arc::clone(&self.caches.changes);
         let on_slice = move |change: &Change<Slice>| {
             let keys = index.write().set_slice(&change.key.name, change.old.as_deref(), change.new.clone());
             keys.iter().for_each(|key| changes.of_service(key));
@@ -161,7 +162,9 @@ impl<'a> Ingress<'a> {
     }
 
     async fn sync(&self, process: &mut Process) -> io::Result<()> {
-        let (options, index, is_current) = (self.options, &self.caches.index, process.is_attached());
+        let options = self.options;
+        let index = &self.caches.index;
+        let is_current = process.is_attached();
         let dirty = self.caches.changes.dirty.lock().replace(Dirty::default()).filter(|_| is_current);
         let node = self.caches.node.get("", &options.node_name).unwrap_or_default();
         let ledger = options.ports.current().unwrap_or_default();

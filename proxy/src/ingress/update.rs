@@ -71,7 +71,8 @@ pub fn build(
     let used = all.iter().flat_map(|record| record.services.iter());
     let services: BTreeSet<_> =
         used.filter(|(key, _)| dirty.is_some_and(|dirty| dirty.services.contains(key))).chain(of_changed).collect();
-    let (mut update, index) = (Update { is_complete: dirty.is_none(), listeners, ..Update::default() }, index.read());
+    let mut update = Update { is_complete: dirty.is_none(), listeners, ..Update::default() };
+    let index = index.read();
     for (key, port) in services {
         let named =
             model::ServicePort { name: port.port_name.clone(), protocol: "TCP".to_owned(), port: port.port, node_port: 0 };
@@ -107,8 +108,8 @@ pub mod tests {
     fn headless_endpoints_are_sent_when_they_change_and_unreachable_ones_are_lost() {
         let backend = json!({ "weight": 1, "protocol": "Http1", "service": { "namespace": "n", "name": "web", "port": 80, "port_name": "" } });
         let shard = record(&json!({ "routes": [{ "action": { "Forward": { "backends": [backend] } } }] }));
-        let (table, index) =
-            (Reflector::fixed([(ObjectKey::new(records::NAMESPACE, "a"), shard)]), RwLock::new(Index::default()));
+        let table = Reflector::fixed([(ObjectKey::new(records::NAMESPACE, "a"), shard)]);
+        let index = RwLock::new(Index::default());
         let endpoints = json!([{ "addresses": ["10.0.0.1"], "nodeName": "a" }, { "addresses": ["10.0.0.2"], "nodeName": "b" }]);
         let mut slice = slice("web", json!({ "endpoints": endpoints, "ports": [{ "port": 8080 }] }));
         slice.metadata.labels.insert("service.kubernetes.io/headless".into(), String::new());

@@ -120,8 +120,10 @@ impl Policies {
         let families = node_addresses.iter().map(Family::of).collect();
         let changes = Arc::<PendingChanges>::default();
         let policies = reflector(client, NETWORK_POLICIES, &checkpoints, &changes, request_full_sync, cancel);
-        let (client, node) = (client.clone(), node.to_owned());
-        let (announced, covered) = (Mutex::default(), watch::Sender::default());
+        let client = client.clone();
+        let node = node.to_owned();
+        let announced = Mutex::default();
+        let covered = watch::Sender::default();
         Arc::new(Self { client, node, dns, families, policies, checkpoints, pending: changes, announced, covered })
     }
 
@@ -172,7 +174,8 @@ impl Policies {
     async fn sync_loop(&self, apply: impl AsyncFn(String) -> Result<(), Error>, period: Duration) {
         self.policies.synced().await;
         let mut tables: Vec<Table> = self.families.iter().map(|family| Table::new(*family, self.dns)).collect();
-        let (mut around, mut cache) = (None, Cache::new(&self.node, Vec::new(), Vec::new()));
+        let mut around = None;
+        let mut cache = Cache::new(&self.node, Vec::new(), Vec::new());
         let mut looks = nft::Checks::new(period);
         loop {
             let mut changes = self.pending.take();
@@ -347,7 +350,8 @@ impl Table {
         }
         let script = self.state.change(wanted.into_iter().collect());
         if self.state.is_empty() {
-            let (table, was_held) = (name(self.family), self.held.replace(false) != Some(false));
+            let table = name(self.family);
+            let was_held = self.held.replace(false) != Some(false);
             return if was_held { format!("add table {table}\ndelete table {table}\n") } else { String::new() };
         }
         if self.held.replace(true) == Some(true) { script } else { self.state.whole(&rules::base(self.family, self.dns)) }

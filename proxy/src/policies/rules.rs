@@ -35,7 +35,8 @@ pub const NEVER_EMPTY: &str = "egress";
 /// `dns`: in other clusters the DNS server is a pod, so egress policies must apply to it.
 #[must_use]
 pub fn base(family: Family, dns: Ipv4Addr) -> String {
-    let (ip, address) = (family_keyword(family), address_type(family));
+    let ip = family_keyword(family);
+    let address = address_type(family);
     let asking = if family == Family::V4 { format!("ip daddr {dns} ip saddr vmap @leaving") } else { String::new() };
     format!(
         "\
@@ -103,7 +104,8 @@ impl Rules {
     /// Returns the new fragments for the changed pods and everything that depends on them. An empty fragment means removal. After
     /// a policy or namespace change, the caller must start over with a new `Rules`.
     pub fn change(&mut self, state: &Cache, pods: &BTreeSet<Key>) -> BTreeMap<Key, Fragment> {
-        let (mut changes, mut parts) = (BTreeMap::new(), pods.clone());
+        let mut changes = BTreeMap::new();
+        let mut parts = pods.clone();
         for key in pods {
             let mut writer = Writer { cache: state, family: self.family, sets: BTreeMap::new() };
             changes.insert(key.clone(), writer.pod(key));

@@ -236,7 +236,8 @@ proptest! {
     fn incremental_pod_changes_match_a_full_recomputation(
         changes in proptest::collection::vec((0_u8..2, 0_u8..3, 0_u8..2, 0_u8..2, 0_u8..4), 1..20),
     ) {
-        let (mut picture, mut rules) = (cache_of(&selective(), &[]), Rules::new(Family::V4));
+        let mut picture = cache_of(&selective(), &[]);
+        let mut rules = Rules::new(Family::V4);
         let mut held: BTreeMap<Key, Fragment> = BTreeMap::new();
         for (namespace, name, app, node, address) in changes {
             let key = (["shop", "else"][usize::from(namespace)].to_owned(), format!("pod{name}"));

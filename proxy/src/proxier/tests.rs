@@ -55,7 +55,8 @@ fn conntrack_cleanup_of_a_conflicting_address_uses_the_owning_service() {
     other["spec"]["clusterIP"] = json!("10.96.0.8");
     other["spec"]["externalIPs"] = json!(["10.96.0.7"]);
     let proxier = proxier(index(&[owner, other], &[("web", slice_of_owner), ("a", web(&[], "10.244.0.9").1)]));
-    let (mut table, around) = (Table::new(Family::V4), proxier.node_context());
+    let mut table = Table::new(Family::V4);
+    let around = proxier.node_context();
     let mut stale = |proxier: &Proxier, name| {
         table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
         let stale = std::mem::take(&mut table.stale);
@@ -80,9 +81,12 @@ fn conntrack_cleanup_of_a_shared_external_ip_uses_the_service_with_endpoints() {
         service["spec"]["externalIPs"] = json!(["198.51.100.1"]);
         (service, slice)
     };
-    let ((idle, _), (busy, first), (_, second)) = (named("a", ""), named("busy", "10.244.0.2"), named("busy", "10.244.0.3"));
+    let (idle, _) = named("a", "");
+    let (busy, first) = named("busy", "10.244.0.2");
+    let (_, second) = named("busy", "10.244.0.3");
     let proxier = proxier(index(&[idle, busy], &[("busy", first.clone())]));
-    let (mut table, around) = (Table::new(Family::V4), proxier.node_context());
+    let mut table = Table::new(Family::V4);
+    let around = proxier.node_context();
     let mut change = |name| table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
     change("a");
     change("busy");

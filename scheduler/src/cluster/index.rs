@@ -30,7 +30,8 @@ pub struct PodIndex {
 impl PodIndex {
     /// Adds a pod to the node in `slot`, or removes it if `sign` is -1.
     pub(super) fn count(&mut self, pod: &Pod, slot: usize, sign: i32) {
-        let (namespace, slot) = (pod.metadata.namespace.as_str(), slot as u32);
+        let namespace = pod.metadata.namespace.as_str();
+        let slot = slot as u32;
         let mut keys = vec![Key::All, Key::Namespace(namespace)];
         keys.extend(pod.metadata.labels.iter().map(|(key, value)| Key::Label(namespace, key, value)));
         keys.extend(pod.spec.claims.iter().map(|claim| Key::Claim(namespace, claim)));

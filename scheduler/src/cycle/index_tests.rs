@@ -23,7 +23,8 @@ fn any_pod(choices: [u8; 12]) -> Arc<Pod> {
         "empty" => json!({}),
         operator => json!({"matchExpressions": [{"key": "app", "operator": operator, "values": ["a", "c"]}]}),
     };
-    let (key, side) = (pick(&[HOSTNAME, ZONE]), pick(&["podAffinity", "podAntiAffinity"]));
+    let key = pick(&[HOSTNAME, ZONE]);
+    let side = pick(&["podAffinity", "podAntiAffinity"]);
     let mut term = json!({"labelSelector": selector, "topologyKey": key});
     match pick(&["own", "other", "both", "all"]) {
         "other" => term["namespaces"] = json!(["m"]),
@@ -51,7 +52,8 @@ proptest! {
     #[test]
     fn indexed_counts_equal_plain_counts(steps in proptest::collection::vec((0_u8..8, 0_u8..6, any::<[u8; 12]>()), 1..50)) {
         let zoned = |number: u8, zone: u8| node(&format!("n{number}"), json!({}), json!({"labels": {ZONE: format!("z{}", zone % 3)}}));
-        let (mut all, mut shapes) = (cluster((0..5).map(|number| zoned(number, number))), Shapes::default());
+        let mut all = cluster((0..5).map(|number| zoned(number, number)));
+        let mut shapes = Shapes::default();
         let first = any_pod(steps[0].2);
         for (change, number, choices) in steps {
             let next = any_pod(choices);

@@ -215,7 +215,8 @@ fn pre_filter(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
 
 /// Builds the decision for a rejection that applies to all nodes.
 fn unresolvable(refusal: &Rejection, message: String, forgets_nomination: bool) -> Decision {
-    let (plugins, is_undecided) = (BTreeSet::from([refusal.plugin]), refusal.everywhere);
+    let plugins = BTreeSet::from([refusal.plugin]);
+    let is_undecided = refusal.everywhere;
     Decision::Refused(Box::new(Refused { message, plugins, preemption: None, forgets_nomination, release: None, is_undecided }))
 }
 

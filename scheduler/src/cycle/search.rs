@@ -56,8 +56,11 @@ pub fn search<'a>(
     let summed = if shape.subject.hard.is_empty() { related.as_slice() } else { cluster.order() };
     summed.iter().for_each(|slot| shape.refresh(*slot, cluster, false));
     let global = Global::of(&shape.subject, summed.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))));
-    let (names, wanted) = (pod.spec.node_affinity.names(), wanted(cluster.len()));
-    let (mut fitting, mut refusals, mut left_out) = (Vec::with_capacity(wanted), Vec::new(), 0);
+    let names = pod.spec.node_affinity.names();
+    let wanted = wanted(cluster.len());
+    let mut fitting = Vec::with_capacity(wanted);
+    let mut refusals = Vec::new();
+    let mut left_out = 0;
     for slot in candidates {
         let info = cluster.at(slot);
         if names.as_ref().is_some_and(|names| !names.contains(info.name())) {

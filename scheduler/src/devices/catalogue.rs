@@ -26,7 +26,8 @@ pub struct Choice {
 
 impl Choice {
     pub fn new(offers: Vec<Offer>) -> Self {
-        let (mut own, mut common) = (HashMap::<String, Vec<usize>>::new(), Vec::new());
+        let mut own = HashMap::<String, Vec<usize>>::new();
+        let mut common = Vec::new();
         for (number, offer) in offers.iter().enumerate() {
             match offer.only_node() {
                 Some(node) => own.entry(node.to_owned()).or_default().push(number),

@@ -57,7 +57,8 @@ pub(super) fn of(pod: &Pod, stock: &Inventory, chooser: &mut Chooser<'_>) -> Res
 /// Returns the claim and container mappings for the extended resources that no device plugin provides on `node`.
 pub fn on(extended: &[Extended], node: &Node) -> Option<(Open, Vec<Mapping>)> {
     let of_devices = extended.iter().filter(|one| node.status.allocatable.amounts.other(&one.resource) == 0);
-    let (mut requests, mut mappings) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut mappings = Vec::new();
     for one in of_devices {
         requests.extend(one.requests.iter().map(|request| vec![request.clone()]));
         mappings.extend(one.mappings.iter().cloned());

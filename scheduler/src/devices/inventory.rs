@@ -230,7 +230,8 @@ impl Inventory {
     }
 
     fn all(&self) -> Vec<Offer> {
-        let (mut offers, mut later) = (Vec::new(), Vec::new());
+        let mut offers = Vec::new();
+        let mut later = Vec::new();
         for ((driver, pool), slices) in self.pools().into_iter().filter(|(_, slices)| is_complete(slices)) {
             let waits = slices.iter().flat_map(|slice| &slice.spec.devices).any(|device| !device.binding_conditions.is_empty());
             for slice in slices {

@@ -63,7 +63,8 @@ fn has_expected_slice_count(slices: &[&SliceSpec]) -> bool {
 }
 
 fn contradict(near: &[&SliceSpec], all: &[&SliceSpec]) -> bool {
-    let (mut names, mut sets) = (HashSet::new(), HashMap::new());
+    let mut names = HashSet::new();
+    let mut sets = HashMap::new();
     let twice = near.iter().flat_map(|spec| &spec.devices).any(|device| !names.insert(&device.name))
         || near.iter().flat_map(|spec| &spec.shared_counters).any(|set| sets.insert(&set.name, &set.counters).is_some());
     let mut taken = all.iter().flat_map(|spec| &spec.devices).flat_map(|device| &device.consumes_counters);

@@ -138,7 +138,8 @@ pub(super) struct Chooser<'a> {
 
 impl Chooser<'_> {
     fn open(&mut self, claim: &Arc<ResourceClaim>) -> Result<Open, String> {
-        let (path, least) = (claim.path(), least(claim));
+        let path = claim.path();
+        let least = least(claim);
         if least > DEVICES_MAX {
             return Err(format!("claim {path}: number of requested devices {least} exceeds the claim limit of {DEVICES_MAX}"));
         }
@@ -197,7 +198,8 @@ impl Chooser<'_> {
     ) -> Result<(Arc<Choice>, SelectorErrors), String> {
         let of_class = class.spec.selectors.iter().enumerate().map(|one| ("class", class.metadata.name.as_str(), one));
         let selectors = of_class.chain(request.selectors.iter().enumerate().map(|one| ("claim", claim, one)));
-        let (mut chosen, mut errors) = (Vec::new(), SelectorErrors::new());
+        let mut chosen = Vec::new();
+        let mut errors = SelectorErrors::new();
         for offer in self.offers {
             let device = offer.device().selectable(&offer.id.driver);
             let mut is_chosen = true;

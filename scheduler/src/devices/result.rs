@@ -80,7 +80,8 @@ pub fn is_within_reach(claim: &ResourceClaim, node: &Node) -> bool {
 /// Plans the allocations for a pod on a node, or returns why it cannot run there.
 pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
     let name = &node.metadata.name;
-    let (mut plan, mut is_out_of_reach) = (Plan::default(), false);
+    let mut plan = Plan::default();
+    let mut is_out_of_reach = false;
     for (claim, is_new) in &wanted.allocated {
         is_out_of_reach |= !is_within_reach(claim, node);
         if *is_new {
@@ -282,7 +283,8 @@ mod tests {
         all.devices.classes.insert("any".to_owned(), Arc::new(class));
         let request = json!({"name": "r", "exactly": {"deviceClassName": "any", "allocationMode": "ExactCount", "count": 1}});
         for (name, status) in [("elsewhere", json!({"allocation": {"nodeSelector": only("c")}})), ("open", json!({}))] {
-            let (meta, spec) = (json!({"name": name, "namespace": "n"}), json!({"devices": {"requests": [request]}}));
+            let meta = json!({"name": name, "namespace": "n"});
+            let spec = json!({"devices": {"requests": [request]}});
             let claim = serde_json::from_value(json!({"metadata": meta, "spec": spec, "status": status})).unwrap();
             all.devices.set_claim(("n".to_owned(), name.to_owned()), Some(Arc::new(claim)));
         }

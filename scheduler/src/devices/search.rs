@@ -99,7 +99,9 @@ pub fn search<'a>(open: &'a [Open], left: &'a Availability, node: &'a Node) -> R
     if let Some(error) = all_mode_selector_error(open, node) {
         return Err(Failure::Everywhere(error.to_owned()));
     }
-    let (taken, spent, dead_ends) = (HashSet::new(), HashMap::new(), HashSet::new());
+    let taken = HashSet::new();
+    let spent = HashMap::new();
+    let dead_ends = HashSet::new();
     let mut search = Search { open, left, node, flawed, taken, spent, picks: Vec::new(), tries: 0, dead_ends, ended: None };
     match (search.claim(0), search.ended) {
         (true, _) => Ok(search.picks),
@@ -117,7 +119,8 @@ fn wants_all(alternative: &&Alternative) -> bool {
 
 /// Returns the first selector error on this node's devices for a request with `allocationMode: All`.
 fn all_mode_selector_error<'a>(open: &'a [Open], node: &Node) -> Option<&'a str> {
-    let (name, labels) = (&node.metadata.name, &node.metadata.labels);
+    let name = &node.metadata.name;
+    let labels = &node.metadata.labels;
     let mut alternatives = open.iter().flat_map(|open| open.requests.iter().flatten()).filter(wants_all);
     alternatives.find_map(|alternative| {
         let reached = alternative.offers.reached_from(name, labels);
@@ -131,7 +134,8 @@ fn unknown(open: &[Open], flawed: &[(&UnusablePool, PoolProblem)]) -> Option<Str
     let (claim, request) =
         open.iter().find_map(|open| Some((&open.claim.metadata, open.requests.iter().flatten().find(wants_all)?)))?;
     let request = request.name.rsplit('/').next().unwrap_or_default();
-    let (claim, pool) = (format!("{}/{}", claim.namespace, claim.name), pool.path());
+    let claim = format!("{}/{}", claim.namespace, claim.name);
+    let pool = pool.path();
     let how = match flaw {
         PoolProblem::Changing => "being updated",
         PoolProblem::Invalid => "invalid",
@@ -165,7 +169,8 @@ impl<'a> Search<'a> {
             return false;
         }
         for alternative in alternatives {
-            let (name, labels) = (&self.node.metadata.name, &self.node.metadata.labels);
+            let name = &self.node.metadata.name;
+            let labels = &self.node.metadata.labels;
             let exact_request = &alternative.request;
             let is_offered = |offer: &&Offer| !self.flawed.iter().any(|(pool, _)| pool.has(&offer.id));
             let mut usable: Vec<&'a Offer> = alternative.offers.reached_from(name, labels);
@@ -244,7 +249,8 @@ impl<'a> Search<'a> {
     }
 
     fn take(&mut self, claim: usize, alternative: &'a Alternative, offer: &'a Offer) -> bool {
-        let (exact_request, device) = (&alternative.request, offer.device());
+        let exact_request = &alternative.request;
+        let device = offer.device();
         let Some(share) = self.share(exact_request, offer) else { return false };
         let pick = Pick { claim, alternative, offer, share: device.is_shared().then_some(share) };
         // Admin access ignores other allocations, but a claim still gets each device only once.

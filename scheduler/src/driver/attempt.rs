@@ -83,7 +83,9 @@ impl Attempt {
 
     /// Reports a binding failure, unless the pod is already bound or deleted.
     async fn report_failure(&self, error: &BindError) {
-        let (client, pod, meta) = (&self.client, &self.pod, &self.pod.metadata);
+        let client = &self.client;
+        let pod = &self.pod;
+        let meta = &self.pod.metadata;
         if error.is_settled() && !self.waits() {
             return;
         }
@@ -140,7 +142,9 @@ impl Attempt {
 
     /// PreBind: binds the pod's volumes and allocates its devices.
     async fn prepare(&self) -> Result<(), BindError> {
-        let (client, pod, node) = (&self.client, &self.pod, &self.node);
+        let client = &self.client;
+        let pod = &self.pod;
+        let node = &self.node;
         if self.waits() && pod.status.nominated_node_name != *node {
             let _turn = self.permit().await;
             report::write(client, pod, report::expected(pod, Some(node))).await;

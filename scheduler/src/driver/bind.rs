@@ -122,7 +122,8 @@ async fn check_reach(client: &Client, volume: &str, node: &str) -> Result<(), Bi
 
 /// Waits until a PVC is bound and returns the PV's name.
 async fn bound(client: &Client, claim: &Claim, node: &str, plan: &Plan) -> Result<String, BindError> {
-    let (namespace, name) = (&claim.metadata.namespace, &claim.metadata.name);
+    let namespace = &claim.metadata.namespace;
+    let name = &claim.metadata.name;
     let provisioned = plan.provision.iter().any(|other| other.metadata.uid == claim.metadata.uid);
     let mut wait = POLL_INTERVALS.0;
     loop {

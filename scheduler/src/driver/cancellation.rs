@@ -40,7 +40,8 @@ mod tests {
 
     #[test]
     fn binding_is_either_committed_or_cancelled() {
-        let (early, late) = (BindCancellation::default(), BindCancellation::default());
+        let early = BindCancellation::default();
+        let late = BindCancellation::default();
         assert!(early.cancel() && !early.commit());
         assert!(late.commit() && !late.cancel());
     }

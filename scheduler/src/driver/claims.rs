@@ -81,7 +81,8 @@ async fn write_allocation(client: &Client, claim: &Value, allocation: &Value, us
     let meta = &claim["metadata"];
     let status = json!({ "allocation": complete(allocation.clone()), "reservedFor": [user] });
     let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": meta["resourceVersion"] }, "status": status }));
-    let (namespace, name) = (meta::namespace(claim), meta::name(claim));
+    let namespace = meta::namespace(claim);
+    let name = meta::name(claim);
     client.patch(RESOURCE_CLAIMS, namespace, name, Some("status"), patch).await
 }
 
@@ -120,7 +121,8 @@ pub async fn withdraw(client: &Client, pod: &Pod) -> Result<(), Error> {
     }
     let claims = client.list::<ResourceClaim>(RESOURCE_CLAIMS, &meta.namespace, &ListParams::default()).await?;
     for claim in claims.items.iter().filter(|claim| claim.extended_for() == Some(&meta.uid)) {
-        let (name, uid) = (&claim.metadata.name, &claim.metadata.uid);
+        let name = &claim.metadata.name;
+        let uid = &claim.metadata.uid;
         let unprotected = json!({ "metadata": { "uid": uid, "$deleteFromPrimitiveList/finalizers": [FINALIZER] } });
         client.patch::<Value>(RESOURCE_CLAIMS, &meta.namespace, name, None, Patch::Strategic(unprotected)).await?;
         client.delete(RESOURCE_CLAIMS, &meta.namespace, name, &DeleteOptions::with_uid(uid)).await?;

@@ -67,8 +67,11 @@ impl Driver {
     }
 
     fn start_gang_task(&mut self, key: GroupKey, action: Action, began: Instant) {
-        let (client, recorder, reports) = (self.client.clone(), self.recorder.clone(), Arc::clone(&self.reports));
-        let (group, first) = (self.cluster.groups.get(&key).cloned(), self.gangs.first_seen(&key).unwrap_or(began));
+        let client = self.client.clone();
+        let recorder = self.recorder.clone();
+        let reports = Arc::clone(&self.reports);
+        let group = self.cluster.groups.get(&key).cloned();
+        let first = self.gangs.first_seen(&key).unwrap_or(began);
         let task = GangTask { client, recorder, reports, key, group, bindings: Vec::new(), backs_off: false };
         match action {
             Action::Confirm => self.gang_tasks.spawn(task.confirm()),
@@ -120,7 +123,8 @@ impl GangTask {
     /// Writes the PodGroup's condition. Fails if the decision was based on an outdated PodGroup.
     async fn set_condition(&mut self, status: &str, reason: &str, message: &str) -> Result<(), Error> {
         let Some(group) = self.group.clone() else { return Ok(()) };
-        let (meta, before) = (&group.metadata, &group.scheduled);
+        let meta = &group.metadata;
+        let before = &group.scheduled;
         let since = before.last_transition_time.clone().filter(|_| before.status == status);
         let condition = json!({
             "type": SCHEDULED, "status": status, "reason": reason, "message": message,
@@ -142,7 +146,8 @@ impl GangTask {
     fn warn(&self, pod: &Pod, reason: &'static str, message: &str) {
         let Some(group) = &self.group else { return };
         let mut event = report::pod_event(pod, EventType::Warning, (reason, "Scheduling"), message);
-        let (name, uid) = (group.metadata.name.clone(), group.metadata.uid.clone());
+        let name = group.metadata.name.clone();
+        let uid = group.metadata.uid.clone();
         event.regarding = ObjectReference {
             api_version: POD_GROUPS.api_version(),
             kind: POD_GROUPS.kind.to_owned(),
@@ -183,7 +188,8 @@ impl GangTask {
     }
 
     async fn wait(mut self, waiting: Report, preemptions: Vec<Preemption>, stale: Vec<Arc<Pod>>) -> Self {
-        let (first, message) = (&waiting.pending[0], &waiting.message);
+        let first = &waiting.pending[0];
+        let message = &waiting.message;
         self.warn(first, "FailedScheduling", message);
         drop(self.set_condition("False", if waiting.is_interrupted { BINDING } else { "Unschedulable" }, message).await);
         // Half of the permits stay available to the scheduling loop, which waits for them.

@@ -38,7 +38,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
         cancel: &CancellationToken,
     ) -> Self {
         let changes: Arc<Mutex<HashMap<ObjectKey, Option<Arc<T>>>>> = Arc::default();
-        let (inbox, notify) = (Arc::clone(&changes), Arc::clone(notify));
+        let inbox = Arc::clone(&changes);
+        let notify = Arc::clone(notify);
         let on_change = move |change: &Change<T>| {
             inbox.lock().insert(change.key.clone(), change.new.clone());
             notify.notify_one();

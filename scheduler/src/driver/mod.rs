@@ -243,7 +243,8 @@ impl Driver {
     async fn withdraw(&mut self, pod: &Arc<Pod>) {
         self.queue.failed(&pod.metadata.uid, Instant::now());
         let Ok(permit) = Arc::clone(&self.reports).acquire_owned().await else { return };
-        let (client, pod) = (self.client.clone(), Arc::clone(pod));
+        let client = self.client.clone();
+        let pod = Arc::clone(pod);
         tokio::spawn(async move {
             withdraw(&client, &pod).await;
             drop(permit);
@@ -277,7 +278,8 @@ impl Driver {
             self.cancellations.insert(attempt.pod.metadata.uid.clone(), Arc::clone(&attempt.cancellation));
         }
         let permit = attempt.outer_permit().await;
-        let (ended, cancel) = (self.ended.clone(), cancel.clone());
+        let ended = self.ended.clone();
+        let cancel = cancel.clone();
         tokio::spawn(async move {
             // Abort the binding if the leader Lease is lost.
             let result = tokio::select! {
@@ -359,7 +361,8 @@ impl Driver {
         preemption.victims.retain(|victim| {
             let is_called = self.cancellations.get(&victim.metadata.uid).is_some_and(|recall| recall.cancel());
             if is_called {
-                let (by, node) = (&preemptor.metadata.uid, &preemption.node);
+                let by = &preemptor.metadata.uid;
+                let node = &preemption.node;
                 let note = format!("Preempted by pod {by} on node {node} (in kube-scheduler memory).");
                 self.recorder.record(report::preempted(victim, preemptor, &note));
             }
@@ -416,7 +419,8 @@ impl Driver {
             return;
         }
         let Ok(permit) = Arc::clone(&self.reports).acquire_owned().await else { return };
-        let (client, recorder) = (self.client.clone(), self.recorder.clone());
+        let client = self.client.clone();
+        let recorder = self.recorder.clone();
         let Refused { message, preemption, release, .. } = refused;
         let preemption = preemption.map(|preemption| self.cancel_waiting_victims(&pod, preemption));
         self.report_tasks.spawn(async move {

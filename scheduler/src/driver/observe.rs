@@ -192,7 +192,8 @@ impl Observed {
     }
 
     fn devices(&self, cluster: &mut Cluster, events: &mut Vec<Event>) {
-        let (mut changed, mut more) = (HashSet::new(), false);
+        let mut changed = HashSet::new();
+        let mut more = false;
         for (key, claim) in self.device_claims.take() {
             let key = (key.namespace, key.name);
             let held = cluster.devices.holds(&key);
@@ -221,7 +222,8 @@ impl Observed {
 
 /// Whether the fields that affect scheduling are unchanged. Most node updates are heartbeats.
 fn is_same(before: &Node, after: &Node) -> bool {
-    let (old, new) = (&before.metadata, &after.metadata);
+    let old = &before.metadata;
+    let new = &after.metadata;
     before.spec == after.spec
         && before.status == after.status
         && (&old.uid, &old.labels, &old.annotations) == (&new.uid, &new.labels, &new.annotations)
@@ -334,7 +336,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn scheduling_waits_until_every_resource_is_synced() {
         let begins = async |silent| {
-            let (client, cancel) = (Client::new(Arc::new(Silent(silent)), "test"), CancellationToken::new());
+            let client = Client::new(Arc::new(Silent(silent)), "test");
+            let cancel = CancellationToken::new();
             let observed = Observed::open(&client, &Arc::default(), &cancel);
             let begins = tokio::time::timeout(Duration::from_secs(60), observed.synced()).await.is_ok();
             cancel.cancel();
@@ -353,7 +356,8 @@ mod tests {
 
     #[test]
     fn assumed_pod_is_not_also_counted_as_nominated() {
-        let (mut cluster, mut queue) = (cluster([node("a", json!({}), json!({}))]), Queue::default());
+        let mut cluster = cluster([node("a", json!({}), json!({}))]);
+        let mut queue = Queue::default();
         let waiting = |node: &str| pod("p", json!({}), json!({"nominated": node}));
         cluster.place(waiting(""), "a");
         let schedulers = ["default-scheduler".to_owned()];
@@ -363,10 +367,12 @@ mod tests {
 
     #[test]
     fn removing_or_moving_a_nomination_requeues_waiting_pods() {
-        let (now, schedulers) = (Instant::now(), ["default-scheduler".to_owned()]);
+        let now = Instant::now();
+        let schedulers = ["default-scheduler".to_owned()];
         let awaited = |node: &str| pod("awaited", json!({"cpu": "2"}), json!({"nominated": node}));
         for after in [None, Some(awaited("")), Some(awaited("b"))] {
-            let (mut cluster, mut queue) = (cluster([node("a", json!({}), json!({}))]), Queue::default());
+            let mut cluster = cluster([node("a", json!({}), json!({}))]);
+            let mut queue = Queue::default();
             cluster.nominate(&awaited("a"), Some("a"));
             queue.set(&pod("waiting", json!({"cpu": "1"}), json!({})), now);
             assert!(queue.pop(now).is_some());
@@ -381,11 +387,13 @@ mod tests {
 
     #[test]
     fn bound_pod_requeues_pods_with_affinity_to_it() {
-        let (now, schedulers) = (Instant::now(), ["default-scheduler".to_owned()]);
+        let now = Instant::now();
+        let schedulers = ["default-scheduler".to_owned()];
         let term = json!({"topologyKey": "zone", "labelSelector": {"matchLabels": {"app": "web"}}});
         let near = json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
         let woken = |app: &str| {
-            let (mut cluster, mut queue) = (cluster([node("a", json!({}), json!({}))]), Queue::default());
+            let mut cluster = cluster([node("a", json!({}), json!({}))]);
+            let mut queue = Queue::default();
             queue.set(&pod("waiting", json!({}), near.clone()), now);
             assert!(queue.pop(now).is_some());
             queue.refused("waiting", BTreeSet::from([inter_pod_affinity::NAME]), now);
@@ -402,8 +410,10 @@ mod tests {
 
     #[test]
     fn pod_label_change_requeues_pods_blocked_by_topology_spread() {
-        let (now, schedulers) = (Instant::now(), ["default-scheduler".to_owned()]);
-        let (mut cluster, mut queue) = (cluster([node("a", json!({}), json!({}))]), Queue::default());
+        let now = Instant::now();
+        let schedulers = ["default-scheduler".to_owned()];
+        let mut cluster = cluster([node("a", json!({}), json!({}))]);
+        let mut queue = Queue::default();
         let placed = |app: &str| pod("there", json!({}), json!({"nodeName": "a", "labels": {"app": app}}));
         cluster.place(placed("web"), "a");
         let spread = json!({
@@ -420,10 +430,12 @@ mod tests {
 
     #[test]
     fn in_place_scale_down_requeues_pods_waiting_for_resources() {
-        let (now, schedulers) = (Instant::now(), ["default-scheduler".to_owned()]);
+        let now = Instant::now();
+        let schedulers = ["default-scheduler".to_owned()];
         let placed = |cpu: &str| pod("big", json!({"cpu": cpu}), json!({"nodeName": "a"}));
         let woken = |before: &str, after: &str| {
-            let (mut cluster, mut queue) = (cluster([node("a", json!({}), json!({}))]), Queue::default());
+            let mut cluster = cluster([node("a", json!({}), json!({}))]);
+            let mut queue = Queue::default();
             cluster.place(placed(before), "a");
             queue.set(&pod("waiting", json!({"cpu": "1"}), json!({})), now);
             assert!(queue.pop(now).is_some());

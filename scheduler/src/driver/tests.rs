@@ -248,7 +248,8 @@ async fn failed_binding_requeues_pods_waiting_for_its_resources() {
     let (_, client) = echo(Value::Null);
     let (mut driver, _endings) = Driver::new(Options::new(client, "test".to_owned()), &CancellationToken::new());
     driver.cluster = cluster([node("a", json!({"cpu": "1"}), json!({}))]);
-    let (first, second) = (pod("first", json!({"cpu": "1"}), json!({})), pod("second", json!({"cpu": "1"}), json!({})));
+    let first = pod("first", json!({"cpu": "1"}), json!({}));
+    let second = pod("second", json!({"cpu": "1"}), json!({}));
     let now = Instant::now();
     driver.queue.set(&first, now);
     assert!(driver.queue.pop(now).is_some());
@@ -280,7 +281,8 @@ async fn written_allocation_stays_assumed_until_a_newer_version_is_observed() {
         let (mut driver, _endings) = Driver::new(Options::new(client, "test".to_owned()), &CancellationToken::new());
         driver.cluster.devices.promise("c", Vec::new());
         observe_claim(&mut driver, seen);
-        let (claims, given) = (vec!["c".to_owned()], vec![serde_json::from_value(written.clone()).unwrap()]);
+        let claims = vec!["c".to_owned()];
+        let given = vec![serde_json::from_value(written.clone()).unwrap()];
         driver.end(&BindResult { failed, claims, given, ..failure_of(pod("p", json!({}), json!({}))) }, Instant::now());
         assert_eq!(driver.cluster.devices.is_promised("c"), is_taken, "{failed} {seen}");
         observe_claim(&mut driver, "12");
@@ -369,7 +371,8 @@ async fn writes_to_a_shared_claim_are_serialized() {
     let client = Client::new(Arc::<Slow>::clone(&api), "test");
     let claim = json!({"metadata": {"name": "c", "namespace": "n", "uid": "c"}});
     let plan = Devices { share: vec![serde_json::from_value(claim).unwrap()], ..Devices::default() };
-    let (turns, given) = (claims::ClaimLocks::default(), claims::Given::default());
+    let turns = claims::ClaimLocks::default();
+    let given = claims::Given::default();
     let pods: Vec<_> = (0..20).map(|number| pod(&format!("p{number}"), json!({}), json!({}))).collect();
     let works = pods.iter().map(|pod| claims::allocate(&client, pod, &plan, &turns, &given));
     assert!(futures::future::join_all(works).await.iter().all(Result::is_ok));
@@ -406,7 +409,8 @@ async fn repeated_failed_scheduling_events_form_a_series() {
     tokio::time::timeout(Duration::from_secs(30), all_reported).await.unwrap();
     cancel.cancel();
     let recorded = api.requests.lock().clone();
-    let ((path, event), (repeated, series)) = (&recorded[0], &recorded[1]);
+    let (path, event) = &recorded[0];
+    let (repeated, series) = &recorded[1];
     assert!(path.starts_with("/apis/events.k8s.io/v1/namespaces/") && path.ends_with("/events"), "{path}");
     assert_eq!((&event["reportingController"], &event["action"]), (&json!("default-scheduler"), &json!("Scheduling")));
     assert_eq!(event["reportingInstance"], "default-scheduler-server-1");

@@ -206,7 +206,8 @@ impl Gangs {
         if !self.has_reached(backoff_until.unwrap_or(now), now) {
             return None;
         }
-        let (mut gang, mut members) = (self.gangs.remove(key)?, cluster.members(key));
+        let mut gang = self.gangs.remove(key)?;
+        let mut members = cluster.members(key);
         let is_own = |pod: &Arc<Pod>| schedulers.iter().any(|own| own == pod.scheduler());
         members.pending.retain(is_own);
         members.placed.retain(is_own);
@@ -260,7 +261,9 @@ impl Gangs {
         cluster: &mut Cluster,
         now: Instant,
     ) -> Option<Action> {
-        let (name, needed, pending) = (&key.1, members.needed, members.pending.len());
+        let name = &key.1;
+        let needed = members.needed;
+        let pending = members.pending.len();
         if pending < needed {
             let message = match cluster.groups.get(key) {
                 Some(_) => format!("PodGroup {name} needs {needed} pods placed together, but has only {pending} to schedule"),
@@ -317,7 +320,8 @@ impl Gang {
             return Action::Bind { pods: trial.keep(), is_start: members.placed.is_empty() };
         }
         let (fitting, misfit) = take(&mut trial.best);
-        let (priority, may_preempt) = (members.priority(), members.pending.iter().all(|pod| !pod.spec.never_preempts));
+        let priority = members.priority();
+        let may_preempt = members.pending.iter().all(|pod| !pod.spec.never_preempts);
         // A pod that controls members, such as a Spark driver, finishes only after them.
         let controllers = members.pending.iter().filter_map(|pod| pod.metadata.controller()).map(|owner| &owner.uid);
         let own: HashSet<&String> = members.placed.iter().map(|pod| &pod.metadata.uid).chain(controllers).collect();

@@ -52,7 +52,8 @@ impl World {
     }
 
     fn set(&mut self, name: &str, pod: Option<Arc<Pod>>) {
-        let (before, mut events) = (self.pods.remove(name), Vec::new());
+        let before = self.pods.remove(name);
+        let mut events = Vec::new();
         self.pods.extend(pod.clone().map(|pod| (name.to_owned(), pod)));
         change(before, pod, &mut self.cluster, &mut self.queue, &schedulers(), self.now, &mut events);
         events.iter().for_each(|event| self.queue.event(event, self.now));
@@ -192,7 +193,9 @@ fn competing_gangs_all_run_whole_despite_a_stream_of_small_pods() {
 #[test]
 fn preemption_evicts_only_if_the_whole_gang_then_fits() {
     for_seeds(|mut world, nodes, random| {
-        let (cpu, count, mut room): (usize, usize, usize) = (random.random_range(1..=3), random.random_range(2..=5), 0);
+        let cpu: usize = random.random_range(1..=3);
+        let count: usize = random.random_range(2..=5);
+        let mut room: usize = 0;
         for node in 0..nodes {
             let low: usize = random.random_range(0..=4);
             room += low / cpu;

@@ -71,7 +71,8 @@ impl<'a> Trial<'a> {
     /// Adds as many of `pods` as fit. Returns whether the gang has its minimum.
     fn extend(&mut self, pods: &[Arc<Pod>], choice: Choice<'_>) -> bool {
         loop {
-            let (before, mut failed) = (self.assumed.len(), None::<(&Arc<Pod>, Misfit)>);
+            let before = self.assumed.len();
+            let mut failed = None::<(&Arc<Pod>, Misfit)>;
             for pod in pods {
                 if failed.as_ref().is_none_or(|(other, _)| !are_alike(pod, other))
                     && let Err(misfit) = self.add(pod, choice)
@@ -123,7 +124,8 @@ impl<'a> Trial<'a> {
             return Vec::new();
         }
         let Ok(filtered) = self.scheduler.filter(&pods[0], self.cluster) else { return Vec::new() };
-        let (mut nodes, mut domains) = (filtered.feasible, HashSet::new());
+        let mut nodes = filtered.feasible;
+        let mut domains = HashSet::new();
         nodes.retain(|info| term.is_none_or(|term| domains.insert(info.node.metadata.labels.get(&term.topology_key).cloned())));
         nodes.iter().take(DOMAINS_MAX).map(|info| (Arc::clone(&pods[0]), info.name().to_owned())).collect()
     }
@@ -145,7 +147,8 @@ impl<'a> Trial<'a> {
         self.reset();
         let pods = &self.members.pending;
         let preferred_nodes: HashSet<&str> = preferred.iter().map(|(_, node)| node.as_str()).collect();
-        let (mut tiers, mut room) = (BTreeMap::<(R, bool), Assignment>::new(), 0);
+        let mut tiers = BTreeMap::<(R, bool), Assignment>::new();
+        let mut room = 0;
         let smallest = smallest(pods, self.cluster);
         for (_, info) in self.cluster.nodes() {
             if !pods.iter().any(|pod| pod.selects(&info.node) && pod.untolerated(&info.node).is_none()) {
@@ -227,8 +230,9 @@ fn smallest(pods: &[Arc<Pod>], cluster: &Cluster) -> Requests {
 
 /// How many pods that request `each` a node could hold beside `kept`.
 fn capacity<'p>(info: &NodeInfo, kept: impl Iterator<Item = &'p Arc<Pod>>, each: &Requests) -> usize {
-    let (all, mut pods, mut used) =
-        (&info.node.status.allocatable.amounts, info.node.status.allocatable.pods, Requests::default());
+    let all = &info.node.status.allocatable.amounts;
+    let mut pods = info.node.status.allocatable.pods;
+    let mut used = Requests::default();
     for pod in kept {
         used.add(&pod.spec.requests);
         pods -= 1;

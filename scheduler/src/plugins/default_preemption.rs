@@ -60,7 +60,8 @@ pub fn preempt(
     }
     let potential: Vec<_> = refused.iter().filter(|(_, _, refusal)| refusal.resolvable).collect();
     let most = (potential.len() * MIN_CANDIDATES.0 / 100).max(MIN_CANDIDATES.1);
-    let (mut found, mut failed): (Vec<Candidate<'_>>, Vec<Vec<String>>) = (Vec::new(), Vec::new());
+    let mut found: Vec<Candidate<'_>> = Vec::new();
+    let mut failed: Vec<Vec<String>> = Vec::new();
     for offset in 0..potential.len() {
         let (info, local, _) = potential[(turn + offset) % potential.len()];
         match victims(pod, subject, info, local, cluster, global) {

@@ -365,7 +365,8 @@ pub(crate) mod tests {
             outcome(&all, &["c"]),
             "running \"DynamicResources\" filter plugin: claim n/c: selector #0: CEL runtime error: no such key: none"
         );
-        let (mut first, mut second) = (exact_request(1, ""), exact_request(1, mistaken));
+        let mut first = exact_request(1, "");
+        let mut second = exact_request(1, mistaken);
         (first["name"], second["name"]) = (json!("first"), json!("second"));
         claim(&mut all, "c", &json!({"requests": [{"name": "r", "firstAvailable": [first, second]}]}), &json!({}));
         assert!(outcome(&all, &["c"]).ends_with(" 0"), "a device that is never evaluated causes no error");
@@ -442,7 +443,8 @@ pub(crate) mod tests {
                 Decision::Node { name, .. } => panic!("it cannot run on {name}"),
             }
         };
-        let (own, other) = (json!({"resource": "pods", "uid": "p"}), json!({"resource": "pods", "uid": "q"}));
+        let own = json!({"resource": "pods", "uid": "p"});
+        let other = json!({"resource": "pods", "uid": "q"});
         let (released, message) = refused(json!([own]));
         assert_eq!(released.as_deref(), Some("c"));
         assert!(message.contains("deallocation of ResourceClaim completed"), "{message}");

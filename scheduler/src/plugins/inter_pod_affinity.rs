@@ -22,7 +22,8 @@ const REQUIRED_WEIGHT: i64 = 1;
 /// Matches the incoming pod's terms against the node's pods and their terms against the incoming pod. Stores the counts in
 /// `local`.
 pub fn count_matches(pod: &Pod, info: &NodeInfo, cluster: &Cluster, local: &mut Local) {
-    let (near, away) = (&pod.spec.pod_affinity, &pod.spec.pod_anti_affinity);
+    let near = &pod.spec.pod_affinity;
+    let away = &pod.spec.pod_anti_affinity;
     local.anti = vec![0; away.required.len()];
     let selective = pod.has_pod_affinity();
     if !selective && info.with_affinity == 0 {
@@ -52,7 +53,8 @@ pub fn count_matches(pod: &Pod, info: &NodeInfo, cluster: &Cluster, local: &mut 
             }
         }
         if other.has_pod_affinity() {
-            let (near, away) = (&other.spec.pod_affinity, &other.spec.pod_anti_affinity);
+            let near = &other.spec.pod_affinity;
+            let away = &other.spec.pod_anti_affinity;
             for term in away.required.iter().filter(|term| meets(term, pod)) {
                 add(&mut local.kept_out, &term.topology_key, 1);
             }
@@ -117,7 +119,8 @@ pub fn scores(global: &Global<'_>, fitting: &[(&NodeInfo, &Local)]) -> Option<Ve
         global.affinity_weights.iter().filter_map(of).sum()
     };
     let mut raw: Vec<i64> = fitting.iter().map(raw).collect();
-    let (least, most) = (raw.iter().copied().min().unwrap_or(0), raw.iter().copied().max().unwrap_or(0));
+    let least = raw.iter().copied().min().unwrap_or(0);
+    let most = raw.iter().copied().max().unwrap_or(0);
     for score in &mut raw {
         *score = if most == least { 0 } else { SCORE_MAX * (*score - least) / (most - least) };
     }

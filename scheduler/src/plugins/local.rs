@@ -121,7 +121,8 @@ impl Local {
             let settled = node_resources_fit::WEIGHT * node_resources_fit::score(pod, info)
                 + node_resources_balanced_allocation::WEIGHT * node_resources_balanced_allocation::score(pod, info)
                 + image_locality::WEIGHT * image_locality::score(pod, info, cluster);
-            let (taints, affinity) = (taint_toleration::score(pod, info), node_affinity::score(pod, info));
+            let taints = taint_toleration::score(pod, info);
+            let affinity = node_affinity::score(pod, info);
             local.scores = Scores { taints, affinity, devices, settled };
         }
         local.hard = pod_topology_spread::counts(pod, &subject.hard, true, info, if is_related { &info.pods } else { &[] });

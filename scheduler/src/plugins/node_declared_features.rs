@@ -31,7 +31,8 @@ mod tests {
             serde_json::from_value(json!({"metadata": {}, "spec": {"containers": [{"restartPolicyRules": rules}]}})).unwrap()
         };
         let node = |declared| serde_json::from_value(json!({"metadata": {}, "status": {"declaredFeatures": declared}})).unwrap();
-        let (able, other) = (node(json!(["Other", "RestartAllContainersOnContainerExits"])), node(json!(null)));
+        let able = node(json!(["Other", "RestartAllContainersOnContainerExits"]));
+        let other = node(json!(null));
         assert_eq!((suits(&pod(rules.clone()), &able), suits(&pod(rules), &other)), (true, false));
         assert!(suits(&pod(json!(null)), &other));
     }

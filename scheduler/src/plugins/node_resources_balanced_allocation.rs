@@ -8,7 +8,8 @@ pub const WEIGHT: i64 = 1;
 
 /// Scores how much the pod improves the node's balance of CPU and memory. A pod that requests neither scores 0.
 pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
-    let (wanted, taken) = (&pod.spec.requests, &info.requested);
+    let wanted = &pod.spec.requests;
+    let taken = &info.requested;
     if wanted.milli_cpu == 0 && wanted.memory == 0 {
         return 0;
     }

@@ -16,7 +16,9 @@ pub const WEIGHT: i64 = 1;
 pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     let mut reasons = Vec::new();
     let mut resolvable = true;
-    let (wanted, all, taken) = (&pod.spec.requests, &info.node.status.allocatable, &info.requested);
+    let wanted = &pod.spec.requests;
+    let all = &info.node.status.allocatable;
+    let taken = &info.requested;
     if i64::try_from(info.pods.len()).unwrap_or(i64::MAX) >= all.pods {
         reasons.push("Too many pods".to_owned());
     }

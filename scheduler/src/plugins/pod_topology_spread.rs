@@ -35,7 +35,8 @@ pub fn soft_constraints(pod: &Pod, cluster: &Cluster) -> (Vec<SpreadConstraint>,
 
 /// The selector for the default constraints: the combined selectors of the pod's Services and its controller.
 fn default_selector(pod: &Pod, cluster: &Cluster) -> LabelSelector {
-    let (namespace, labels) = (&pod.metadata.namespace, &pod.metadata.labels);
+    let namespace = &pod.metadata.namespace;
+    let labels = &pod.metadata.labels;
     let services = cluster.workloads("Service", namespace).filter_map(|service| service.selector.as_ref());
     let mut selectors: Vec<&LabelSelector> = services.filter(|selector| selector.matches(labels)).collect();
     if let Some(owner) = pod.metadata.controller() {
@@ -140,7 +141,8 @@ pub fn scores(global: &Global<'_>, subject: &PodContext, fitting: &[(&NodeInfo, 
     };
     let raw: Vec<i64> = fitting.iter().map(raw).collect();
     let known = || raw.iter().zip(&counted).filter(|(_, counted)| **counted).map(|(score, _)| *score);
-    let (least, most) = (known().min().unwrap_or(0), known().max().unwrap_or(0));
+    let least = known().min().unwrap_or(0);
+    let most = known().max().unwrap_or(0);
     let normal = |(score, counted): (&i64, &bool)| match (counted, most) {
         (false, _) => 0,
         (true, 0) => SCORE_MAX,

@@ -56,7 +56,8 @@ pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
         // An ephemeral volume's PVC must be owned by the pod. Otherwise it is an unrelated PVC with the same name, whose data the
         // pod must not access.
         if is_own && claim.metadata.controller().is_none_or(|owner| owner.uid != *uid) {
-            let (claim, pod) = (format!("{namespace}/{name}"), format!("{namespace}/{pod_name}"));
+            let claim = format!("{namespace}/{name}");
+            let pod = format!("{namespace}/{pod_name}");
             return refuse(format!("PVC {claim} was not created for pod {pod} (pod is not owner)"));
         }
     }
@@ -369,7 +370,8 @@ mod tests {
         claim(&mut all, "c", "local", &json!({}));
         volume(&mut all, "small", "a", "1Gi");
         volume(&mut all, "promised", "elsewhere", "9Gi");
-        let (promised, owner) = (Arc::clone(&all.volumes["promised"]), Arc::clone(all.claim("n", "c").unwrap()));
+        let promised = Arc::clone(&all.volumes["promised"]);
+        let owner = Arc::clone(all.claim("n", "c").unwrap());
         all.promise(&promised, &owner);
         check(&all, &["c"], "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.");
     }

@@ -195,7 +195,8 @@ impl Jwt {
             if secret.is_empty() {
                 return Err(TokenError::Key { path: path.to_owned(), reason: "the file is empty".to_owned() });
             }
-            let (sign, verify) = (EncodingKey::from_secret(&secret), DecodingKey::from_secret(&secret));
+            let sign = EncodingKey::from_secret(&secret);
+            let verify = DecodingKey::from_secret(&secret);
             return Ok(Self { algorithm, sign: Some(sign), verify, ttl });
         }
         let sign = private.map(|path| signing_key(algorithm, path)).transpose()?;

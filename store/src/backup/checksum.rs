@@ -23,7 +23,9 @@ const TABLE: [u32; 256] = {
 /// Multiplies two polynomials modulo the CRC-32C polynomial. Values are bit-reversed: the highest bit is the coefficient of
 /// `x^0`.
 const fn product(left: u32, right: u32) -> u32 {
-    let (mut sum, mut shifted, mut bit) = (0, right, 1 << 31);
+    let mut sum = 0;
+    let mut shifted = right;
+    let mut bit = 1 << 31;
     while bit != 0 {
         if left & bit != 0 {
             sum ^= shifted;

@@ -85,7 +85,8 @@ impl Hashes {
 fn of(state: &State, revision: i64) -> Result<Hashed, Error> {
     for _ in 0..TRIES_MAX {
         // Read the revisions before getting the database handle, so that the database is not older than these revisions.
-        let (compacted, current) = (state.compacted(), state.current_revision());
+        let compacted = state.compacted();
+        let current = state.current_revision();
         let revision = operations::readable(revision, current, compacted)?;
         let hash = hash(state, &state.database(), revision, compacted).map_err(|error| match error {
             BackupError::State(error) => state.unreadable(&error),
@@ -158,7 +159,8 @@ impl Summed {
         let [counts, is_removal, numbers @ ..] = written.first_chunk::<10>()?;
         let counts = [Counts::Always, Counts::WhereNothingIsLeft, Counts::Never].into_iter().find(|any| *any as u8 == *counts)?;
         let (sum, length) = numbers.split_first_chunk::<4>()?;
-        let (sum, length) = (u32::from_le_bytes(*sum), u32::from_le_bytes(*length.first_chunk()?));
+        let sum = u32::from_le_bytes(*sum);
+        let length = u32::from_le_bytes(*length.first_chunk()?);
         Some(Self { counts, is_removal: *is_removal == 1, sum, length })
     }
 }
@@ -171,7 +173,10 @@ fn sort(database: &Database, file: File, revision: i64, compacted: i64) -> Resul
     options.fill_cache(false);
     let mut stored = database.db.raw_iterator_cf_opt(&database.family(KEYS)?, options);
     stored.seek_to_first();
-    let (mut record, mut last, mut is_over, mut is_anything_there) = (Vec::new(), Vec::new(), false, false);
+    let mut record = Vec::new();
+    let mut last = Vec::new();
+    let mut is_over = false;
+    let mut is_anything_there = false;
     while let Some((key, value)) = stored.item() {
         let (key, at) = keys::split(key).ok_or(StateError::Damaged("key"))?;
         let is_removal = keys::is_removal(value);

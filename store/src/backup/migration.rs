@@ -184,8 +184,8 @@ mod tests {
     fn interrupted_import_leaves_no_usable_state() {
         let directory = tempfile::tempdir().unwrap();
         left(directory.path(), LEASE_ENDED);
-        let (file, state) =
-            (File::open(directory.path().join(ETCD_MEMBER_DIR).join("snap/db")).unwrap(), directory.path().join("state"));
+        let file = File::open(directory.path().join(ETCD_MEMBER_DIR).join("snap/db")).unwrap();
+        let state = directory.path().join("state");
         std::fs::create_dir(&state).unwrap();
         // Skips the cleanup in `fill`, as a crash would.
         assert!(matches!(fill_state(file, &state, None, |_| Err(BackupError::Unwanted)), Err(BackupError::Unwanted)));

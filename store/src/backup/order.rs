@@ -51,7 +51,8 @@ type Emit<'a> = &'a mut dyn FnMut(i64, &Change) -> Result<(), BackupError>;
 
 /// Calls `tell` for every change, in order, with its sub-revision.
 pub fn each(database: &Database, mut sorted: Sorted, compacted: i64, tell: Emit<'_>) -> Result<(), BackupError> {
-    let (mut changes, mut next) = (Vec::new(), 0);
+    let mut changes = Vec::new();
+    let mut next = 0;
     while let Some((revision, record)) = sorted.pop()? {
         let last = changes.last().map(|change: &Change| change.revision);
         if last.is_some_and(|last| last != revision) || changes.len() == ORDERED_MAX {

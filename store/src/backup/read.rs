@@ -41,8 +41,11 @@ pub fn read(file: File, database: &Database) -> Result<SnapshotMetadata, BackupE
 
 /// Writes all versions of all keys; returns the last revision.
 fn versions(reader: &bolt::Reader, bucket: &bolt::Bucket, database: &Database, cleaned: i64) -> Result<i64, BackupError> {
-    let (stored, revisions) = (database.family(KEYS)?, database.family(REVISIONS)?);
-    let (mut batch, mut growth, mut last) = (WriteBatch::default(), Size::default(), 0);
+    let stored = database.family(KEYS)?;
+    let revisions = database.family(REVISIONS)?;
+    let mut batch = WriteBatch::default();
+    let mut growth = Size::default();
+    let mut last = 0;
     let mut record = Vec::new();
     reader.each(bucket, |key, value| {
         let (place, kv) = version::read(key, value).ok_or(BackupError::Foreign("invalid key-value record"))?;
@@ -93,7 +96,8 @@ fn attach(database: &Database, leases: &BTreeMap<i64, Lease>) -> Result<(), Stat
     let mut stored = database.db.raw_iterator_cf_opt(&database.family(KEYS)?, options);
     stored.seek_to_first();
     let mut last = Vec::new();
-    let (mut batch, mut keys_there) = (WriteBatch::default(), 0);
+    let mut batch = WriteBatch::default();
+    let mut keys_there = 0;
     while let Some((version, record)) = stored.item() {
         let (key, revision) = keys::split(version).ok_or(StateError::Damaged("key"))?;
         // The newest version of a key comes first.

@@ -104,7 +104,8 @@ mod tests {
     #[test]
     fn only_a_verified_snapshot_replaces_the_existing_file() {
         let directory = tempfile::tempdir().unwrap();
-        let (partial, file) = (directory.path().join("s.db.part"), directory.path().join("s.db"));
+        let partial = directory.path().join("s.db.part");
+        let file = directory.path().join("s.db");
         std::fs::write(&file, "good").unwrap();
         let mut whole = vec![7_u8; 1024];
         let sum: [u8; 32] = Sha256::digest(&whole).into();

@@ -118,7 +118,8 @@ fn members(memory: &Memory) -> Result<Pairs, serde_json::Error> {
 
 fn meta(memory: &Memory) -> Result<Pairs, serde_json::Error> {
     let membership = memory.membership.membership();
-    let (voters, learners) = (membership.voter_ids().collect(), membership.non_write_voter_ids().collect());
+    let voters = membership.voter_ids().collect();
+    let learners = membership.non_write_voter_ids().collect();
     let mut meta = Pairs::from([
         (b"confState".to_vec(), serde_json::to_vec(&Voters { voters, learners, auto_leave: false })?),
         (b"storageVersion".to_vec(), STORAGE_VERSION.into()),

@@ -27,7 +27,8 @@ type Receiver = mpsc::Receiver<Result<pb::SnapshotResponse, Status>>;
 /// open read until it has been sent.
 pub fn send(state: Arc<State>, taken: Histogram, reading: Counted) -> Receiver {
     stream(move |sender| {
-        let (begin, _reading) = (Instant::now(), reading);
+        let begin = Instant::now();
+        let _reading = reading;
         let (file, bytes) = write::write(&state, &|| !sender.is_closed())?;
         send_parts(file, bytes, sender)?;
         taken.observe(begin.elapsed().as_secs_f64());

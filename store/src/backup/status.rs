@@ -25,7 +25,8 @@ pub struct Contents {
 pub fn of(file: File) -> Result<Contents, BackupError> {
     let reader = bolt::Reader::open(file)?;
     let mut contents = Contents { hash: 0, revision: 0, total_keys: 0, total_size: reader.bytes(), version: String::new() };
-    let (mut hash, mut live) = (Crc32c::default(), HashSet::new());
+    let mut hash = Crc32c::default();
+    let mut live = HashSet::new();
     for bucket in reader.buckets()? {
         hash.add(&bucket.name);
         reader.each(&bucket, |key, value| {

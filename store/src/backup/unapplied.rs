@@ -153,7 +153,8 @@ pub(super) mod tests {
         assert_eq!(found(vec![put(5), begun(6), begun(7)], 5, false), Ok(vec![5, 7]), "all members begin behind the same entry");
         assert_eq!(found(vec![put(5), put(6)], 5, false), Err(6), "others may know better");
         assert_eq!(found(vec![put(5), put(6)], 5, true), Ok(vec![5, 6]));
-        let (user, member) = (request(5, 1100, b""), wal::Entry { kind: 1, ..put(5) });
+        let user = request(5, 1100, b"");
+        let member = wal::Entry { kind: 1, ..put(5) };
         assert_eq!((found(vec![user], 9, true), found(vec![member], 9, true)), (Err(5), Err(5)));
     }
 }

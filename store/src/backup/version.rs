@@ -23,7 +23,8 @@ pub fn key(revision: i64, place: i64, is_removal: bool) -> Vec<u8> {
 pub fn place(key: &[u8]) -> Option<(i64, i64, bool)> {
     let (revision, rest) = key.split_first_chunk()?;
     let (place, end) = rest.strip_prefix(b"_")?.split_first_chunk()?;
-    let (revision, place) = (i64::from_be_bytes(*revision), i64::from_be_bytes(*place));
+    let revision = i64::from_be_bytes(*revision);
+    let place = i64::from_be_bytes(*place);
     let is_removal = end == [REMOVED];
     ((is_removal || end.is_empty()) && (0..=COUNTER_MAX).contains(&revision) && place >= 0)
         .then_some((revision, place, is_removal))

@@ -142,7 +142,8 @@ pub(super) fn sum(before: u32, data: &[u8]) -> u32 {
 /// Appends a record chained from the checksum `before`, and returns its checksum.
 pub(super) fn put(kind: i64, data: Bytes, before: u32, into: &mut Vec<u8>) -> u32 {
     let record = Record { kind, sum: sum(before, &data), data };
-    let (bytes, whole) = (record.encoded_len(), length(&record) - HEAD_BYTES);
+    let bytes = record.encoded_len();
+    let whole = length(&record) - HEAD_BYTES;
     let padding = whole - bytes;
     let marked = if padding == 0 { 0 } else { 0x80 | padding as u64 };
     into.extend_from_slice(&(bytes as u64 | marked << 56).to_le_bytes());

@@ -320,7 +320,8 @@ mod tests {
     /// The keys that etcd's reader would find. It stops at the first index gap.
     fn found(data_dir: &Path) -> Vec<String> {
         let directory = data_dir.join("member/wal");
-        let (mut keys, mut segments) = (Vec::new(), wal::segments(&directory).unwrap());
+        let mut keys = Vec::new();
+        let mut segments = wal::segments(&directory).unwrap();
         segments.sort();
         for (_, name) in segments {
             let mut segment = BufReader::new(File::open(directory.join(name)).unwrap());

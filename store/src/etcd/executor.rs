@@ -88,7 +88,8 @@ impl<C: Future> ConnectionTask<C> {
     /// `connection` must write to `gathering` and spawn its calls on `begun`.
     pub(super) fn new(connection: C, gathering: CoalescingIo<Connection>, begun: Calls) -> Self {
         let task = Arc::new(Task::default());
-        let (of_connection, of_calls) = (WakeFlag::new(&task), WakeFlag::new(&task));
+        let of_connection = WakeFlag::new(&task);
+        let of_calls = WakeFlag::new(&task);
         Self { connection: Box::pin(connection), gathering, begun, calls: FuturesUnordered::new(), task, of_connection, of_calls }
     }
 

@@ -80,7 +80,8 @@ impl Reads {
     fn new() -> Self {
         let seconds = Family::new_with_constructor((|| Durations::doubling(Duration::from_micros(100), 20)) as fn() -> _);
         let of = |success| Durations::clone(&seconds.get_or_create(&[("success", success)]));
-        let (well, failed) = (of("true"), of("false"));
+        let well = of("true");
+        let failed = of("false");
         Self { seconds, well, failed }
     }
 }
@@ -115,12 +116,14 @@ impl Method {
 impl Meter {
     /// `timed` enables the latency histograms. Unary calls that take longer than `slow` are logged.
     pub(super) fn new(timed: bool, slow: Duration) -> Self {
-        let (started, handled) = (Family::<Labels, Counter>::default(), Family::<Labels, Counter>::default());
+        let started = Family::<Labels, Counter>::default();
+        let handled = Family::<Labels, Counter>::default();
         let method = |kind: &str, service: &str, method: &str| {
             // Same label order as the Go Prometheus client, for users who grep the output.
             let labels = vec![("grpc_method", method.into()), ("grpc_service", service.into()), ("grpc_type", kind.into())];
             let well = handled_labels(&labels, Code::Ok);
-            let (started, well) = (started.get_or_create(&labels).clone(), handled.get_or_create(&well).clone());
+            let started = started.get_or_create(&labels).clone();
+            let well = handled.get_or_create(&well).clone();
             let is_unary = kind == "unary";
             let (received, sent) = if is_unary { (started.clone(), well.clone()) } else { Default::default() };
             let is_read = (service, method) == ("etcdserverpb.KV", "Range");
@@ -131,10 +134,12 @@ impl Meter {
             let method = method(kind, service, name);
             Some((path, method))
         });
-        let (methods, unknown) = (known.collect(), method("unary", "unknown", "unknown"));
+        let methods = known.collect();
+        let unknown = method("unary", "unknown", "unknown");
         let (received, sent) = Default::default();
         let durations = timed.then(|| histograms(usual));
-        let (reads, clients) = (Reads::new(), Clients::default());
+        let reads = Reads::new();
+        let clients = Clients::default();
         Self { methods, unknown, started, handled, durations, slow, received, sent, reads, clients }
     }
 
@@ -321,7 +326,8 @@ mod tests {
     #[test]
     fn only_unary_calls_are_reported_as_slow() {
         let meter = Meter::new(false, Duration::ZERO);
-        let (long, bound) = (Duration::from_secs(1), Duration::from_millis(300));
+        let long = Duration::from_secs(1);
+        let bound = Duration::from_millis(300);
         assert!(meter.method("/etcdserverpb.KV/Put").is_slow(long, bound));
         assert!(!meter.method("/etcdserverpb.KV/Put").is_slow(bound, bound));
         assert!(!meter.method("/etcdserverpb.KV/Put").is_slow(long, Duration::ZERO), "a threshold of zero disables the check");

@@ -117,7 +117,8 @@ where
 /// Decodes a body that holds exactly one valid message, and returns the message and the number of bytes received. Any other body
 /// is reassembled and returned as the error, for the fallback to tonic.
 async fn read<M: Message + Default>(mut body: Incoming, bytes_max: usize) -> Result<(M, usize), Body> {
-    let (mut chunks, mut received) = (Vec::new(), 0);
+    let mut chunks = Vec::new();
+    let mut received = 0;
     while received <= HEAD_BYTES + bytes_max
         && let Some(frame) = body.frame().await
     {

@@ -31,7 +31,8 @@ impl pb::lease_server::Lease for Services {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let leader = super::watch::Leader::of(&request, &self.handle);
-        let (services, shown) = (self.clone(), Credentials::of(&request));
+        let services = self.clone();
+        let shown = Credentials::of(&request);
         let mut requests = request.into_inner();
         let (sender, answers) = mpsc::channel(ANSWERS_MAX);
         tokio::spawn(async move {

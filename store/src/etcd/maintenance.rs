@@ -31,7 +31,8 @@ impl pb::maintenance_server::Maintenance for Services {
     }
 
     async fn defragment(&self, request: Request<pb::DefragmentRequest>) -> Result<Response<pb::DefragmentResponse>, Status> {
-        let (handle, health) = (self.of(&request).await?, self.health.clone());
+        let handle = self.of(&request).await?;
+        let health = self.health.clone();
         handle.admin()?;
         let defragment = async move {
             if handle.core.options.leaves_to_defragment {

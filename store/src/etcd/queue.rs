@@ -81,7 +81,8 @@ pub(super) async fn take(store: &Handle, name: &[u8], lease: i64, value: Bytes) 
         Some(pb::response_op::Response::ResponseRange(found)) => found.kvs.into_iter().next(),
         _ => None,
     });
-    let (before, first) = (found.next(), found.next());
+    let before = found.next();
+    let first = found.next();
     let now = answer.header.as_ref().map_or(0, |header| header.revision);
     let revision = before.as_ref().map_or(now, |before| before.create_revision);
     let was_first = first.is_some_and(|first| first.create_revision == revision);

@@ -75,13 +75,18 @@ pub(crate) fn serve(handle: &Handle, listeners: Vec<Listener>, config: Option<tl
     // As in etcd, the status is `SERVING` with or without a leader. Clients that require a leader set the `hasleader` metadata.
     let (health, health_service) = tonic_health::server::health_reporter();
     let services = Services { handle: handle.clone(), health };
-    let (keys, routes, request_bytes_max) = (keys(&services), routes(&services, health_service), largest_request(&services));
+    let keys = keys(&services);
+    let routes = routes(&services, health_service);
+    let request_bytes_max = largest_request(&services);
     let options = &handle.core.options;
     let meter = Arc::new(Meter::new(options.extensive_metrics, options.slow_request));
     let pages = Arc::new(HttpEndpoints::new(services, routes.clone(), &meter));
     for listener in listeners {
         let config = config.clone().filter(|_| listener.tls);
-        let (keys, routes, pages, meter) = (keys.clone(), routes.clone(), pages.clone(), meter.clone());
+        let keys = keys.clone();
+        let routes = routes.clone();
+        let pages = pages.clone();
+        let meter = meter.clone();
         let front =
             Front { serves: listener.serves, keys, request_bytes_max, routes, pages, meter, client: OnceLock::new(), name: None };
         handle.core.listeners.spawn(accept(front, listener, config, stop.clone()));
@@ -179,7 +184,8 @@ fn builder(options: &Options, calls: &Calls) -> Builder<Calls> {
 }
 
 async fn serve_connection(connection: Connection, front: Front, stop: CancellationToken) {
-    let (calls, gathering) = (Calls::default(), CoalescingIo::new(connection));
+    let calls = Calls::default();
+    let gathering = CoalescingIo::new(connection);
     let builder = builder(&front.pages.services().handle.core.options, &calls);
     let serving = builder.serve_connection(TokioIo::new(gathering.clone()), front);
     tokio::select! {
@@ -217,7 +223,8 @@ impl hyper::service::Service<Request<Incoming>> for Front {
         let kind = request.headers().get(header::CONTENT_TYPE).map(::http::HeaderValue::as_bytes);
         let is_grpc = kind.is_some_and(|kind| kind.starts_with(b"application/grpc"));
         if !is_grpc || matches!(self.serves, Serves::Http | Serves::Metrics) {
-            let (pages, serves) = (self.pages.clone(), self.serves);
+            let pages = self.pages.clone();
+            let serves = self.serves;
             return Box::pin(async move { Ok(pages.answer(request, serves).await.map(Reply::Other)) });
         }
         if self.pages.services().handle.core.options.tells_authorities {
@@ -233,7 +240,9 @@ impl hyper::service::Service<Request<Incoming>> for Front {
             let answering = self.routes.clone().call(request.map(|body| call.request(body)));
             return Box::pin(async move { Ok(call.response(map_message_too_large(answering.await?)).map(Reply::Other)) });
         };
-        let (services, mut keys, bytes_max) = (self.pages.services().clone(), self.keys.clone(), self.request_bytes_max);
+        let services = self.pages.services().clone();
+        let mut keys = self.keys.clone();
+        let bytes_max = self.request_bytes_max;
         Box::pin(async move {
             match frequent.answer(services, request, bytes_max, call).await {
                 Ok(answer) => Ok(answer),

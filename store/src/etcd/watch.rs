@@ -82,7 +82,8 @@ impl WatchServer {
         let requests = Streaming::new_request(decoder, body, None, Some(self.bytes_max));
         let request = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, ());
         let leader = Leader::of(&request, &self.services.handle);
-        let (services, shown) = (self.services.clone(), Credentials::of(&request));
+        let services = self.services.clone();
+        let shown = Credentials::of(&request);
         let handle = services.handle.clone();
         let (chunks, receiver) = mpsc::channel(WATCH_QUEUE_MAX);
         let outgoing = Outgoing::new(chunks, self.bytes_max, handle.served().clone());
@@ -245,10 +246,12 @@ impl Session {
         }
         let position = Position::new(&create, current);
         self.progress.begin(id, position.next - 1);
-        let (notify, fragment) = (create.progress_notify, create.fragment);
+        let notify = create.progress_notify;
+        let fragment = create.fragment;
         let counted = Counted::new(&self.handle.served().watches);
         let pace = if position.follows() { &self.outgoing.following } else { &self.handle.served().slow_watches };
-        let (pace, last_sent_at) = (Counted::new(pace), Instant::now());
+        let pace = Counted::new(pace);
+        let last_sent_at = Instant::now();
         if notify {
             let due = last_sent_at + self.note_interval();
             self.note.get_or_insert(due);
@@ -326,7 +329,8 @@ impl Session {
         let state = self.handle.core.state.clone();
         // The previous watch's starting position and events, reused if the next watch has the same position.
         let mut cached: Option<(Position, EncodedEvents)> = None;
-        let (mut ended, mut idle) = (Vec::new(), Vec::new());
+        let mut ended = Vec::new();
+        let mut idle = Vec::new();
         for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| !watch.position.is_ahead(current)) {
             let cached = match &mut cached {
                 Some((before, cached)) if *before == watch.position => cached,
@@ -393,11 +397,13 @@ impl Session {
 
     /// Sends progress notifications to the idle watches that requested them.
     async fn notify(&mut self) -> Result<(), Gone> {
-        let (now, interval) = (Instant::now(), self.note_interval());
+        let now = Instant::now();
+        let interval = self.note_interval();
         let current = self.unpark();
         let reading = self.watches.iter_mut().map(|(id, watch)| (*id, current.min(watch.position.next - 1), watch));
         let all = reading.chain(self.parked.iter_mut().map(|(id, watch)| (*id, current, watch)));
-        let (mut due, mut note) = (Vec::new(), None);
+        let mut due = Vec::new();
+        let mut note = None;
         for (id, revision, watch) in all.filter(|(_, _, watch)| watch.notify) {
             if watch.last_sent + interval <= now {
                 watch.last_sent = now;

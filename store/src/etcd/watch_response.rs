@@ -34,7 +34,8 @@ impl EncodedEvents {
     /// Reads and encodes the next batch of events from `position`.
     pub(super) async fn read(mut position: Position, history: &dyn History, current: i64) -> Result<Self, Lost> {
         let events = position.read(history, current).await?;
-        let (mut bytes, mut ends) = (BytesMut::new(), Vec::with_capacity(events.len()));
+        let mut bytes = BytesMut::new();
+        let mut ends = Vec::with_capacity(events.len());
         for event in &events {
             prost::encoding::message::encode(EVENTS, event, &mut bytes);
             ends.push(bytes.len());
@@ -52,7 +53,8 @@ impl EncodedEvents {
 
     /// Splits the events into fragments of at most `bytes_max` bytes. A larger event gets a fragment of its own.
     fn parts(&self, bytes_max: usize) -> impl Iterator<Item = &[u8]> {
-        let (mut begin, mut ends) = (0, self.ends.iter().copied().peekable());
+        let mut begin = 0;
+        let mut ends = self.ends.iter().copied().peekable();
         std::iter::from_fn(move || {
             let mut end = ends.next()?;
             while let Some(next) = ends.next_if(|next| next - begin <= bytes_max) {

@@ -44,7 +44,8 @@ impl Changes {
         debugging.register("total_put_size_in_bytes", "Total size of keys and values written by puts", self.put_bytes.clone());
         debugging.register("db_compaction_keys", "Number of key versions removed by compaction", self.removed.clone());
         debugging.register("db_compaction_last", "Unix time of the last compaction", self.last.clone());
-        let (step, whole) = (self.step.clone(), self.whole.clone());
+        let step = self.step.clone();
+        let whole = self.whole.clone();
         debugging.register("db_compaction_pause_duration_milliseconds", "Duration of one compaction batch", step);
         debugging.register("db_compaction_total_duration_milliseconds", "Duration of a complete compaction", whole);
     }

@@ -55,7 +55,8 @@ impl Peers {
     /// Returns the counters of one peer, creating them if necessary.
     #[must_use]
     pub fn of(&self, member: u64) -> PeerCounters {
-        let (to, from) = ([("To", format!("{member:x}"))], [("From", format!("{member:x}"))]);
+        let to = [("To", format!("{member:x}"))];
+        let from = [("From", format!("{member:x}"))];
         PeerCounters {
             sent: self.sent.get_or_create(&to).clone(),
             received: self.received.get_or_create(&from).clone(),

@@ -62,7 +62,8 @@ impl Direction {
 
 impl Default for Snapshots {
     fn default() -> Self {
-        let (sent, received) = (Direction::new("To"), Direction::new("From"));
+        let sent = Direction::new("To");
+        let received = Direction::new("From");
         Self { sent, received, applying: Gauge::default(), saved: tenths_to_minute(), synced: doubling(0.001, 14) }
     }
 }

@@ -59,8 +59,10 @@ impl Connection {
     /// A `pipelined` connection allows several appends in flight. A non-pipelined connection sends each streamed append as a
     /// heartbeat.
     pub(super) fn new(network: &Network, target: u64, node: &Peer, pipelined: bool) -> Self {
-        let (network, url) = (network.clone(), node.url().to_owned());
-        let (client, counters) = (network.client(target, &url), network.metrics.peers.of(target));
+        let network = network.clone();
+        let url = node.url().to_owned();
+        let client = network.client(target, &url);
+        let counters = network.metrics.peers.of(target);
         Self {
             network,
             target,
@@ -293,7 +295,8 @@ impl Connection {
             self.network.metrics.peers.late_heartbeats.inc();
         }
         self.refresh_url();
-        let (cluster, cut_off) = (self.network.cluster(), self.network.cut_off.load(Ordering::Relaxed));
+        let cluster = self.network.cluster();
+        let cut_off = self.network.cut_off.load(Ordering::Relaxed);
         let request = pb::AppendRequest { cluster, cut_off, ..append_request(append) };
         let answer = self.heartbeats.send(&self.network, self.target, &self.url, request).await;
         let answer = answer.map_err(|error| {
@@ -341,7 +344,8 @@ mod tests {
 
     #[test]
     fn a_heartbeat_is_late_after_two_intervals() {
-        let (begin, interval) = (Instant::now(), Duration::from_millis(50));
+        let begin = Instant::now();
+        let interval = Duration::from_millis(50);
         let late = |milliseconds| is_late(Some(begin), begin + Duration::from_millis(milliseconds), interval);
         assert_eq!([50, 100, 101].map(late), [false, false, true]);
         assert!(!is_late(None, begin, interval), "a leader's first heartbeat is never late");

@@ -52,7 +52,10 @@ impl Machine {
     /// Creates a state machine over `state`. `pace` throttles physical compaction.
     #[must_use]
     pub fn new(state: Arc<State>, waiters: Arc<Waiters>, metrics: Arc<Metrics>, pace: Pace) -> Self {
-        let (flushed, transcript, written, syncing) = (Arc::default(), Arc::default(), Arc::default(), Arc::default());
+        let flushed = Arc::default();
+        let transcript = Arc::default();
+        let written = Arc::default();
+        let syncing = Arc::default();
         Self { state, waiters, metrics, flushed, pace, wal_mirror: transcript, written, syncing }
     }
 
@@ -92,7 +95,8 @@ impl Machine {
 
     /// Removes compacted history in the background.
     pub fn clean(&self) {
-        let (state, pace) = (self.state.clone(), self.pace.clone());
+        let state = self.state.clone();
+        let pace = self.pace.clone();
         tokio::spawn(crate::blocking::run(move || state.clean(&pace)));
     }
 }

@@ -77,8 +77,10 @@ impl Network {
         interval: Duration,
     ) -> Self {
         let (members, clients) = <(Arc<_>, Arc<_>)>::default();
-        let (idle, offers) = (Idle::default(), Offers::default());
-        let (foreign, cut_off) = (Arc::default(), Arc::default());
+        let idle = Idle::default();
+        let offers = Offers::default();
+        let foreign = Arc::default();
+        let cut_off = Arc::default();
         Self { connector, state, members, metrics, clients, idle, offers, foreign, cut_off, removed, interval }
     }
 
@@ -127,7 +129,8 @@ impl Network {
     pub(super) fn is_foreign(&self, cluster: u64) -> bool {
         let is_foreign = cluster != 0 && cluster != self.cluster();
         if is_foreign && self.foreign.swap(cluster, Ordering::Relaxed) != cluster {
-            let (local, remote) = (format!("{:x}", self.cluster()), format!("{cluster:x}"));
+            let local = format!("{:x}", self.cluster());
+            let remote = format!("{cluster:x}");
             tracing::warn!(
                 local_member_cluster_id = local,
                 remote_peer_cluster_id = remote,

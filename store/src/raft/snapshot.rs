@@ -133,7 +133,9 @@ pub struct Incoming {
 impl Incoming {
     /// Starts receiving into a new directory.
     pub fn new(state: &State, budget: Arc<Budget>, metrics: Snapshots) -> Result<Self, ReceiveError> {
-        let (directory, own, begin) = (state.incoming()?, state.versions().own, Instant::now());
+        let directory = state.incoming()?;
+        let own = state.versions().own;
+        let begin = Instant::now();
         Ok(Self { directory, budget, own, vote: None, open: None, complete: false, begin, syncing: Duration::ZERO, metrics })
     }
 
@@ -217,7 +219,8 @@ mod tests {
 
     #[test]
     fn uninstalled_snapshot_is_deleted_on_drop() {
-        let (real, budget) = (Real::new(), Arc::new(Budget::new(4 << 20)));
+        let real = Real::new();
+        let budget = Arc::new(Budget::new(4 << 20));
         let state = real.state.clone().unwrap();
         let vote = Vote::new_committed(1, 1);
         let mut outgoing = Outgoing::new(&state, Some(&vote)).unwrap();

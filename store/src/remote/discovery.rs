@@ -39,7 +39,8 @@ impl Remote {
     pub async fn discover(&self, token: &str, member_id: u64, own: &str) -> Result<String, DiscoveryError> {
         let directory = format!("/_etcd/registry/{token}");
         let size = self.size_of(format!("{directory}/_config/size")).await?;
-        let (members, key) = (format!("{directory}/members/"), format!("{directory}/members/{member_id:x}"));
+        let members = format!("{directory}/members/");
+        let key = format!("{directory}/members/{member_id:x}");
         first(self.came(&members).await?, size, &key).map_or(Ok(()), |found| found.map(drop))?;
         self.put(pb::PutRequest { key: key.clone().into(), value: own.to_owned().into(), ..Default::default() }).await?;
         loop {

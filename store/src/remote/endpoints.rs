@@ -69,7 +69,8 @@ impl Endpoints {
 
     /// Completes when the client fails over from member `begun`.
     pub(super) fn over(&self, begun: &ActiveMember) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let (number, mut turns) = (begun.number, self.turn.subscribe());
+        let number = begun.number;
+        let mut turns = self.turn.subscribe();
         async move {
             // Also completes if the `Endpoints` is dropped.
             drop(turns.wait_for(|now| now.number != number).await);

@@ -104,7 +104,8 @@ impl Remote {
 
 /// Pairs each URL with a plaintext or TLS connector.
 fn members(urls: &[String], files: &ClientFiles) -> Result<Members, RemoteError> {
-    let (clear, mut secure) = (Connector::new(None)?, None);
+    let clear = Connector::new(None)?;
+    let mut secure = None;
     let mut members = Vec::with_capacity(urls.len());
     for url in urls {
         let place: EndpointUrl = url.parse().map_err(|error| RemoteError::Url(url.clone(), error))?;

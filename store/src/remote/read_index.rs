@@ -43,7 +43,8 @@ impl ReadIndex {
     where
         F: Future<Output = Result<i64, Error>> + Send + 'static,
     {
-        let (next, under_way) = (Arc::downgrade(&self.next), Arc::clone(&self.under_way));
+        let next = Arc::downgrade(&self.next);
+        let under_way = Arc::clone(&self.under_way);
         let request = async move {
             let _permit = under_way.acquire_owned().await;
             if let Some(next) = next.upgrade() {
@@ -63,7 +64,8 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_callers_share_a_request_sent_after_they_joined() {
-        let (index, requested) = (ReadIndex::default(), Arc::new(AtomicI64::new(0)));
+        let index = ReadIndex::default();
+        let requested = Arc::new(AtomicI64::new(0));
         let get = async || {
             let (requested, before) = (Arc::clone(&requested), requested.load(Ordering::SeqCst));
             let answer = index.get(move || async move {

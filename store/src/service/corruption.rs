@@ -71,7 +71,8 @@ async fn catch_up(core: &Core, wanted: i64) -> Result<i64, Error> {
 /// hashes the nearest available revision.
 pub async fn hash(core: &Core, revision: i64) -> Result<wire_pb::HashResponse, Error> {
     let last = catch_up(core, revision).await?;
-    let (state, revision) = (core.state.clone(), revision.min(last).max(core.state.compacted()));
+    let state = core.state.clone();
+    let revision = revision.min(last).max(core.state.compacted());
     crate::blocking::run(move || state.hash(revision)).await.map_err(|_| Error::Stopped)?
 }
 

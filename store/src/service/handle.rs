@@ -161,7 +161,8 @@ impl Handle {
         let sizes = crate::blocking::run(move || (database.disk_bytes(), database.bytes() + database.description_bytes()));
         let (disk, used) = sizes.await.map_err(|_| Error::Stopped)?;
         // Unflushed data is stored only in the log, so the size in use can exceed the size on disk.
-        let (disk, used) = (disk.max(used).cast_signed(), used.cast_signed());
+        let disk = disk.max(used).cast_signed();
+        let used = used.cast_signed();
         self.core.metrics.db_size.set(disk);
         self.core.metrics.db_size_in_use.set(used);
         Ok((disk, used))
@@ -182,7 +183,8 @@ impl Handle {
     /// Physically removes compacted history to free disk space, then flushes the state.
     pub async fn defragment(&self) -> Result<(), Error> {
         self.admin()?;
-        let (state, metrics) = (self.core.state.clone(), self.core.metrics.clone());
+        let state = self.core.state.clone();
+        let metrics = self.core.metrics.clone();
         let cleaned = crate::blocking::run(move || {
             let begin = Instant::now();
             metrics.defragmenting.set(1);
@@ -421,7 +423,8 @@ impl Handle {
         if small {
             return read(&self.core.state);
         }
-        let (state, open) = (self.core.state.clone(), Counted::new(&self.core.metrics.reads));
+        let state = self.core.state.clone();
+        let open = Counted::new(&self.core.metrics.reads);
         let read = move || {
             let found = read(&state);
             drop(open);

@@ -245,7 +245,8 @@ mod tests {
 
     #[test]
     fn any_flipped_bit_in_identity_file_is_detected() {
-        let (directory, begin) = (tempfile::tempdir().unwrap(), of_new(&options("a", &[("a", "http://a")])).unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let begin = of_new(&options("a", &[("a", "http://a")])).unwrap();
         let begin = Begin { members: BTreeMap::new(), ..begin };
         write(directory.path(), &begin).unwrap();
         let file = directory.path().join(FILE);

@@ -271,7 +271,8 @@ mod tests {
         let perm = kontiki_proto::authpb::Permission { key: "k".into(), ..Default::default() };
         let permission = pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: Some(perm) };
         let role = pb::AuthRoleAddRequest { name: "reader".into() };
-        let (role, permission) = (change(Change::RoleAdd(role)), change(Change::RoleGrant(permission)));
+        let role = change(Change::RoleAdd(role));
+        let permission = change(Change::RoleGrant(permission));
         let enable = change(Change::Enable(pb::AuthEnableRequest {}));
         let made = real.apply(&[user(ROOT), user("u"), role, permission, give(ROOT, ROOT), give("u", "reader"), enable]);
         assert!(made.iter().all(Result::is_ok), "{made:?}");

@@ -121,7 +121,8 @@ impl LeadershipCheck {
         if !self.outstanding.insert(member) {
             return;
         }
-        let (core, round) = (core.clone(), self.round);
+        let core = core.clone();
+        let round = self.round;
         self.answers.push(Box::pin(async move {
             let leader = tokio::time::timeout(ANSWER_TIMEOUT, vote_of(&core, member)).await.ok().flatten();
             if leader.is_none() {

@@ -61,7 +61,8 @@ pub async fn run(core: Arc<Core>) {
             noted = Instant::now();
         }
         // Blocks while an entry is being applied, and therefore while the state's disk is stalled.
-        let (leases, now) = (core.state.leases(), Instant::now());
+        let leases = core.state.leases();
+        let now = Instant::now();
         // Without a quorum (e.g. stalled disks), lease holders get "no leader" errors. This member may then resume leading
         // without the election that would reset their deadlines.
         let has_quorum = core.leadership.borrow().leader_id.is_some();
@@ -90,7 +91,8 @@ pub async fn run(core: Arc<Core>) {
 /// Checkpoints the remaining TTLs of long leases in the log.
 async fn note(core: &Core, leader: LeaderId) {
     core.lessor.checkpointing.send_replace(true);
-    let (leases, now) = (core.state.leases(), Instant::now());
+    let leases = core.state.leases();
+    let now = Instant::now();
     let notes = core.lessor.deadlines.lock().checkpoints(&leases, now);
     let submit = |note| super::propose::submit_under(core, leader, Operation::LeaseCheckpoint(note));
     let submitted: Vec<_> = notes.into_iter().map(submit).collect();
@@ -112,13 +114,16 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn lease_renewed_during_checkpoint_keeps_full_ttl_for_next_leader() {
-        let (directory, any_port) = (tempfile::tempdir().unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], 0)));
+        let directory = tempfile::tempdir().unwrap();
+        let any_port = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let mut options = Options::new("a", directory.path().to_owned(), any_port, any_port);
         options.initial_cluster = vec![("a".to_owned(), "http://127.0.0.1:1".to_owned())];
         let member = Service::start(options).await.unwrap();
         member.ready().await.unwrap();
-        let (core, id) = (&member.core, member.lease_grant(pb::LeaseGrantRequest { ttl: 1000, id: 0 }).await.unwrap().id);
-        let (leader, grant) = (core.leader().unwrap(), core.state.leases()[0].0);
+        let core = &member.core;
+        let id = member.lease_grant(pb::LeaseGrantRequest { ttl: 1000, id: 0 }).await.unwrap().id;
+        let leader = core.leader().unwrap();
+        let grant = core.state.leases()[0].0;
         // Force the remaining TTL to 400 seconds.
         core.lessor.deadlines.lock().end(leader, (grant, 400, 400), true, Instant::now()).unwrap();
         let ((), renewed) = tokio::join!(note(core, leader), member.lease_keep_alive(id));

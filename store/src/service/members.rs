@@ -46,7 +46,8 @@ fn healthy(known: &[Known]) -> usize {
 
 /// Whether a member at these URLs may be added.
 pub fn may_add(known: &[Known], urls: &[String], learner: bool, learners_max: usize, strict: bool) -> Result<(), Error> {
-    let (all, started) = (voters(known).count(), voters(known).filter(|member| member.started).count());
+    let all = voters(known).count();
+    let started = voters(known).filter(|member| member.started).count();
     // A single-member cluster may always add a second member: restoring a cluster depends on it.
     let restoring = started == 1 && all == 1;
     if strict && !learner && !restoring && started < quorum(all + 1) {
@@ -92,7 +93,8 @@ pub fn may_promote(known: &[Known], id: u64, matched: u64, last: u64, strict: bo
     if !is_ready(matched, last) {
         return Err(Error::LearnerNotReady);
     }
-    let (all, started) = (voters(known).count() + 1, voters(known).filter(|member| member.started).count() + 1);
+    let all = voters(known).count() + 1;
+    let started = voters(known).filter(|member| member.started).count() + 1;
     if strict && started < quorum(all) { Err(Error::MemberNotEnoughStarted) } else { Ok(()) }
 }
 

@@ -335,7 +335,8 @@ pub fn there(core: &Core) -> BTreeMap<u64, bool> {
         let has_leader = core.leadership.borrow().leader_id.is_some();
         return core.leader().map(|leader| (leader.node_id, has_leader)).into_iter().collect();
     }
-    let (answering, membership) = (answering(core), core.membership());
+    let answering = answering(core);
+    let membership = core.membership();
     let others = membership.iter().flat_map(|membership| membership.membership().nodes()).map(|(id, _)| *id);
     others.filter(|id| *id != core.member_id).map(|id| (id, answering.contains(&id))).collect()
 }
@@ -350,7 +351,8 @@ fn answering(core: &Core) -> Vec<u64> {
 
 /// Returns the other reachable voters and the total number of voters.
 pub fn answering_voters(core: &Core) -> Result<(Vec<u64>, usize), Error> {
-    let (membership, mut answering) = (core.membership()?, answering(core));
+    let membership = core.membership()?;
+    let mut answering = answering(core);
     let voters: Vec<u64> = membership.membership().voter_ids().collect();
     answering.retain(|id| *id != core.member_id && voters.contains(id));
     Ok((answering, voters.len()))

@@ -198,7 +198,8 @@ pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<u64>) {
         {
             core.metrics.proposals_pending.set(i64::try_from(core.waiters.len()).unwrap_or(i64::MAX));
             let numbers = gathered.take(&core);
-            let (core, under_way) = (core.clone(), InFlightBatch::begin(&load, numbers.len()));
+            let core = core.clone();
+            let under_way = InFlightBatch::begin(&load, numbers.len());
             tokio::spawn(async move {
                 send(&core, current, numbers).await;
                 drop(under_way);

@@ -133,7 +133,8 @@ pub async fn run(core: Arc<Core>) {
             _ = interval.tick() => {}
             () = core.stop.cancelled() => return,
         }
-        let (used, quota) = (core.state.database().bytes(), core.options.quota_bytes);
+        let used = core.state.database().bytes();
+        let quota = core.options.quota_bytes;
         let (action, why) = match is_raised(&core) {
             true if look == 0 && has_room(used, quota) => (AlarmAction::Deactivate, "space is available again"),
             false if !fits(used, quota, 1) && core.state.is_clean() => (AlarmAction::Activate, "database space exceeded"),

@@ -93,7 +93,9 @@ fn offer_to_all(core: &Arc<Core>, offered: &mut Offered) {
     offered.retain(|_, offer| !offer.is_finished());
     for (member, peer) in membership.membership().nodes().filter(|(id, _)| **id != core.member_id) {
         offered.entry(*member).or_insert_with(|| {
-            let (core, member, url) = (core.clone(), *member, peer.url().to_owned());
+            let core = core.clone();
+            let member = *member;
+            let url = peer.url().to_owned();
             AbortOnDropHandle::new(tokio::spawn(async move { offer(&core, member, &url).await }))
         });
     }
@@ -114,7 +116,8 @@ mod tests {
 
     #[test]
     fn leader_is_isolated_when_quorum_stops_connecting() {
-        let (callers, begin) = (Callers::default(), Instant::now());
+        let callers = Callers::default();
+        let begin = Instant::now();
         let later = begin + SILENCE_MAX + CALL_INTERVAL;
         assert!(!callers.are_lost(&[2, 3], 3, later), "no peer has ever connected");
         callers.note(2, begin);

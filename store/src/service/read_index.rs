@@ -79,7 +79,8 @@ async fn confirm(core: &Core) -> Result<u64, Error> {
 
 /// Runs confirmation rounds for the queued reads until the member stops.
 pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Confirmation>) {
-    let (mut served, mut canvass) = (0, LeadershipCheck::default());
+    let mut served = 0;
+    let mut canvass = LeadershipCheck::default();
     loop {
         let first = tokio::select! {
             first = queue.recv() => first,

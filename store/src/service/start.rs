@@ -224,7 +224,8 @@ async fn member(options: Options, world: Dependencies, runtime: Consensus) -> Re
         None => identity::of_new(&options)?,
     };
     let budget = Arc::new(Budget::new(options.rocksdb_bytes));
-    let (members, peers) = (begin.members.clone(), world.peers);
+    let members = begin.members.clone();
+    let peers = world.peers;
     let opening = crate::blocking::run(files(&options, &begin, world.log, budget.clone(), runtime.handle()));
     let allowed = async { if is_new { join::refuse_known(&options, &begin, &world.connector).await } else { Ok(()) } };
     let (allowed, files) = tokio::join!(allowed, opening);
@@ -327,7 +328,8 @@ fn files(
     budget: Arc<Budget>,
     runtime: tokio::runtime::Handle,
 ) -> impl FnOnce() -> Result<Files, StartError> + Send + 'static {
-    let (options, identity) = (options.clone(), Identity { cluster_id: begin.cluster_id, member_id: begin.member_id });
+    let options = options.clone();
+    let identity = Identity { cluster_id: begin.cluster_id, member_id: begin.member_id };
     move || {
         // Run the log writer on the consensus runtime, regardless of the caller's runtime.
         let _entered = runtime.enter();

@@ -45,7 +45,8 @@ pub async fn defragment_at_startup(store: &Handle, threshold_megabytes: i64) {
     let (Ok(status), 1..) = (store.status().await, threshold_megabytes) else { return };
     let free = status.db_size - status.db_size_in_use;
     if free < threshold_megabytes.saturating_mul(1 << 20) {
-        let (size, used) = (status.db_size, status.db_size_in_use);
+        let size = status.db_size;
+        let used = status.db_size_in_use;
         tracing::info!(current_db_size_bytes = size, current_db_size_in_use_bytes = used, "Skipping defragmentation");
         return;
     }

@@ -95,7 +95,8 @@ fn txn_reading_compacted_revision_writes_nothing_for_any_proposer() {
 
 #[test]
 fn entries_up_to_the_index_of_a_snapshot_are_not_applied_again() {
-    let (mut sender, mut receiver) = (Real::new(), Real::new());
+    let mut sender = Real::new();
+    let mut receiver = Real::new();
     for key in ["a", "b", "c"] {
         sender.apply(&[put(key)]);
     }
@@ -111,7 +112,8 @@ fn entries_up_to_the_index_of_a_snapshot_are_not_applied_again() {
 
 #[tokio::test]
 async fn snapshot_does_not_rewind_watch_on_future_revision() {
-    let (mut sender, mut receiver) = (Real::new(), Real::new());
+    let mut sender = Real::new();
+    let mut receiver = Real::new();
     sender.apply(&[put("a"), put("a"), put("a"), put("a")]);
     receiver.apply(&[put("a")]);
     let request = pb::WatchCreateRequest { key: "a".into(), start_revision: 5, ..Default::default() };

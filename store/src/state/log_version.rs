@@ -12,7 +12,8 @@ impl Writer<'_> {
     /// Switches subsequent entries to a newer log version. The members' published versions are not rechecked, because the stored
     /// attributes can differ between members.
     pub(super) fn raise_log_version(&mut self, raise: wire_pb::RaiseLogVersion) -> Result<(), TooOld> {
-        let (Versions { cluster, own }, next) = (self.memory.versions, LogVersion::of(raise.version));
+        let Versions { cluster, own } = self.memory.versions;
+        let next = LogVersion::of(raise.version);
         if next > cluster {
             self.memory.versions = Versions::new(next, own)?;
             self.put_meta(LOG_VERSION, raise.encode_to_vec());

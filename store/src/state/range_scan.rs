@@ -22,11 +22,13 @@ pub fn wanted(request: &pb::RangeRequest, revision: i64) -> Wanted {
 
 /// Collects the keys and the count that [`select::finish`] needs to build a range response.
 pub fn found(database: &Database, overlay: &Overlay, request: &pb::RangeRequest, revision: i64) -> Result<Found, StateError> {
-    let (range, wanted) = (KeyRange::new(&request.key, &request.range_end), wanted(request, revision));
+    let range = KeyRange::new(&request.key, &request.range_end);
+    let wanted = wanted(request, revision);
     if request.count_only || select::is_plain(request) {
         return view::scan(database, overlay, &range, wanted);
     }
-    let (mut found, mut copies) = (Found::default(), CopyArena::default());
+    let mut found = Found::default();
+    let mut copies = CopyArena::default();
     // With a limit, allocate each copy separately: few keys are kept, and each would pin a whole shared allocation.
     let mut copy = |bytes: &[u8]| if request.limit > 0 { Bytes::copy_from_slice(bytes) } else { copies.of(bytes) };
     for_each_live_key(database, overlay, &range, revision, |version| {
@@ -52,7 +54,9 @@ pub fn holds(database: &Database, overlay: &Overlay, condition: &pb::Compare, re
 
 /// Returns the keys that a range deletion removes. Values are included until their total exceeds the capacity of recent history.
 pub fn removable(database: &Database, overlay: &Overlay, range: &KeyRange, revision: i64) -> Result<Found, StateError> {
-    let (mut kvs, mut copies, mut bytes) = (Vec::new(), CopyArena::default(), 0);
+    let mut kvs = Vec::new();
+    let mut copies = CopyArena::default();
+    let mut bytes = 0;
     for_each_live_key(database, overlay, range, revision, |version| {
         kvs.push(copied(version, bytes <= RECENT_EVENTS_BYTES_MAX, |bytes| copies.of(bytes)));
         bytes += version.value.len();
@@ -62,7 +66,8 @@ pub fn removable(database: &Database, overlay: &Overlay, range: &KeyRange, revis
 
 fn copied(found: &Version<'_>, with_value: bool, mut copy: impl FnMut(&[u8]) -> Bytes) -> KeyValue {
     let Version { key, create_revision, mod_revision, version, value, lease } = *found;
-    let (key, value) = (copy(key), if with_value { copy(value) } else { Bytes::new() });
+    let key = copy(key);
+    let value = if with_value { copy(value) } else { Bytes::new() };
     KeyValue { key, create_revision, mod_revision, version, value, lease }
 }
 

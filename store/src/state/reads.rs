@@ -136,7 +136,8 @@ impl State {
         self.read_consistent(|present| {
             let at = operations::readable(revision, present.revision, present.compacted)?;
             let hash = view::digest(&present.database, at).map_err(|error| self.unreadable(&error))?;
-            let (compact_revision, last_revision) = (present.compacted, present.revision);
+            let compact_revision = present.compacted;
+            let last_revision = present.revision;
             Ok((at, kontiki_proto::kontiki::store::v1::HashResponse { hash, compact_revision, revision: at, last_revision }))
         })
     }
@@ -209,7 +210,8 @@ mod tests {
 
     #[test]
     fn read_concurrent_with_snapshot_install_is_consistent() {
-        let (mut sender, mut receiver) = (Real::new(), Real::new());
+        let mut sender = Real::new();
+        let mut receiver = Real::new();
         replace(&mut receiver);
         let state = receiver.state.clone().unwrap();
         reading_meanwhile(&state, || {

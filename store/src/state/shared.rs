@@ -171,7 +171,8 @@ mod tests {
             assert_eq!(answer, state.range(request).unwrap());
             encoded.shared.unwrap()
         };
-        let (first, then) = (read(&real, &all), read(&real, &old));
+        let first = read(&real, &all);
+        let then = read(&real, &old);
         assert!(Arc::ptr_eq(&first, &read(&real, &all)), "nothing was written");
         put(&mut real, "a", 1);
         assert!(Arc::ptr_eq(&first, &read(&real, &all)), "no key in the range was written");

@@ -241,7 +241,9 @@ impl State {
     }
 
     fn count(&self, changes: &[Change]) {
-        let (mut puts, mut put_bytes, mut deletes) = (0, 0, 0);
+        let mut puts = 0;
+        let mut put_bytes = 0;
+        let mut deletes = 0;
         for event in changes.iter().flat_map(|change| &change.events) {
             if event.r#type == EventType::Delete as i32 {
                 deletes += 1;

@@ -49,7 +49,8 @@ fn range_end() -> impl Strategy<Value = Bytes> {
 
 fn put() -> impl Strategy<Value = pb::PutRequest> {
     (key(), "[xyz]{0,3}", 0_i64..3, any::<bool>(), 0_u8..8).prop_map(|(key, value, lease, prev_kv, ignore)| {
-        let (ignore_value, ignore_lease) = (ignore == 1, ignore == 2);
+        let ignore_value = ignore == 1;
+        let ignore_lease = ignore == 2;
         pb::PutRequest {
             key,
             value: if ignore_value { Bytes::new() } else { value.into() },

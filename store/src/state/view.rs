@@ -220,7 +220,8 @@ pub fn visit(
 }
 
 fn stored(database: &Database, range: &KeyRange, wanted: Wanted) -> Result<Found, StateError> {
-    let (mut kvs, mut copies) = (Vec::new(), CopyArena::default());
+    let mut kvs = Vec::new();
+    let mut copies = CopyArena::default();
     let count = page(database, range, wanted.revision, wanted.limit.unwrap_or(usize::MAX), |key, revision, record| {
         let key = copies.of(&keys::unescaped(key));
         let kv = keys::key_value(key, revision, record, |value| if wanted.values { copies.of(value) } else { Bytes::new() });
@@ -273,7 +274,8 @@ pub(super) fn each(
     iterator.seek(keys::escaped_open(&range.start));
     // The last key resolved. Its remaining versions are older and are skipped; `steps` counts them.
     let mut decided: Vec<u8> = Vec::new();
-    let (mut steps, mut count) = (0, 0);
+    let mut steps = 0;
+    let mut count = 0;
     while let Some((stored, record)) = iterator.item() {
         let (key, revision) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
         if key == decided.as_slice() {
@@ -319,7 +321,8 @@ pub fn measure(database: &Database) -> Result<Size, StateError> {
     options.set_total_order_seek(true);
     let mut versions = database.db.raw_iterator_cf_opt(&database.family(KEYS)?, options);
     versions.seek_to_first();
-    let (mut size, mut last) = (Size::default(), Vec::new());
+    let mut size = Size::default();
+    let mut last = Vec::new();
     while let Some((stored, record)) = versions.item() {
         let (key, _) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
         size.bytes += keys::weight(&keys::unescaped(key), record);

@@ -101,7 +101,8 @@ impl Connection {
     /// Pushes back bytes that were already read, so that they are read again.
     #[must_use]
     pub(crate) fn after(self, read: &[u8]) -> Self {
-        let (before, peer) = (std::io::Cursor::new(read.to_vec()), self.peer);
+        let before = std::io::Cursor::new(read.to_vec());
+        let peer = self.peer;
         let (read, write) = tokio::io::split(self.io);
         Self { io: Box::new(tokio::io::join(before.chain(read), write)), peer, monitor: self.monitor }
     }
@@ -207,7 +208,8 @@ pub(crate) fn accept_reloading(
                 () = stop.cancelled() => return,
                 () = sender.closed() => return,
             };
-            let (acceptor, sender) = (acceptor.clone(), sender.clone());
+            let acceptor = acceptor.clone();
+            let sender = sender.clone();
             match accepted {
                 Ok(Accepted::Port(stream)) => {
                     // Nagle's algorithm would delay small responses until the previous ACK.
@@ -397,7 +399,8 @@ fn tower_connector(
     target: Target,
 ) -> impl tower::Service<Uri, Response = TokioIo<Connection>, Error = std::io::Error, Future = Opening> + Send + Clone {
     tower::service_fn(move |uri: Uri| -> Opening {
-        let (connector, target) = (connector.clone(), target.clone());
+        let connector = connector.clone();
+        let target = target.clone();
         Box::pin(async move { within_time(open(uri, target, connector)).await.map(TokioIo::new) })
     })
 }

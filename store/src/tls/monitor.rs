@@ -33,7 +33,9 @@ impl Monitor {
         let Some((leaf, others)) = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first) else {
             return (Box::new(stream), Self::default());
         };
-        let (leaf, others, opened) = (leaf.clone(), others.to_vec(), UnixTime::now());
+        let leaf = leaf.clone();
+        let others = others.to_vec();
+        let opened = UnixTime::now();
         let state = Arc::new(AtomicBool::default());
         let shared = state.clone();
         let stream = Interruptible::new(stream, async move {

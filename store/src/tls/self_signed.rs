@@ -9,7 +9,8 @@ use super::{TlsError, TlsFiles};
 
 /// Returns the certificate stored in `folder`, generating one for `hosts` if none exists.
 pub fn keep(folder: &Path, hosts: &[String], years: u32) -> Result<TlsFiles, TlsError> {
-    let (cert, key) = (folder.join("cert.pem"), folder.join("key.pem"));
+    let cert = folder.join("cert.pem");
+    let key = folder.join("key.pem");
     let files = TlsFiles { cert: cert.clone(), key: key.clone(), trusts_anyone: true, ..TlsFiles::default() };
     if cert.exists() && key.exists() {
         return Ok(files);
@@ -19,7 +20,8 @@ pub fn keep(folder: &Path, hosts: &[String], years: u32) -> Result<TlsFiles, Tls
     let mut params = rcgen::CertificateParams::new(hosts.to_vec())?;
     params.distinguished_name.push(rcgen::DnType::OrganizationName, "etcd");
     let today = jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC).date();
-    let (month, day) = (today.month().unsigned_abs(), today.day().unsigned_abs());
+    let month = today.month().unsigned_abs();
+    let day = today.day().unsigned_abs();
     // Clamp the day: February 29 may not exist in the expiry year.
     params.not_before = rcgen::date_time_ymd(i32::from(today.year()), month, day.min(28));
     params.not_after = rcgen::date_time_ymd(i32::from(today.year()).saturating_add_unsigned(years), month, day.min(28));

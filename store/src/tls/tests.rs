@@ -49,8 +49,10 @@ async fn shown(server: &Arc<ServerConfig>, client: &TlsFiles, host: &'static str
 
 #[tokio::test]
 async fn trusted_self_signed_ca_is_accepted_as_leaf() {
-    let (directory, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (ours, theirs) = (files(directory.path()), files(other.path()));
+    let directory = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
+    let ours = files(directory.path());
+    let theirs = files(other.path());
     let server = server_config(&ours).unwrap();
     assert!(shown(&server, &ours, "localhost").await.is_some());
     assert!(shown(&server, &ours, "elsewhere").await.is_none(), "the certificate is for a different host");
@@ -128,7 +130,8 @@ fn list_of(numbers: &[u64], issuer: &rcgen::Issuer<'_, rcgen::KeyPair>) -> rcgen
 #[tokio::test]
 async fn revoked_certificate_is_rejected_at_next_handshake() {
     let directory = tempfile::tempdir().unwrap();
-    let (authority_key, key) = (rcgen::KeyPair::generate().unwrap(), rcgen::KeyPair::generate().unwrap());
+    let authority_key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate().unwrap();
     let mut authority = rcgen::CertificateParams::default();
     authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     authority.distinguished_name.push(rcgen::DnType::CommonName, "authority");

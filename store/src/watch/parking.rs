@@ -194,7 +194,8 @@ mod tests {
     #[test]
     fn write_wakes_only_matching_watches_at_its_revision() {
         let parking = Arc::new(Parking::new(1));
-        let (mut one, mut other) = (stream(&parking, &["a", "b"]), stream(&parking, &["c"]));
+        let mut one = stream(&parking, &["a", "b"]);
+        let mut other = stream(&parking, &["c"]);
         tell(&parking, &[(2, "x"), (3, "b"), (4, "b")], 4);
         assert!(one.stirred().now_or_never().is_none(), "streams are not notified before announce()");
         parking.announce();

@@ -59,7 +59,8 @@ impl<T> Ranges<T> {
 
     /// Removes the ranges that contain `key` and returns their values.
     pub fn take_containing(&mut self, key: &[u8]) -> Vec<T> {
-        let (mut taken, mut longest) = (Vec::new(), Some(key));
+        let mut taken = Vec::new();
+        let mut longest = Some(key);
         while let Some(beginning) = longest {
             let up_to = (Bound::Unbounded, Bound::Included(beginning));
             let Some((stem, ranges)) = self.by_stem.range_mut::<[u8], _>(up_to).next_back() else { break };
@@ -119,7 +120,8 @@ mod tests {
             intervals in prop::collection::vec((key(), key(), prop::bool::weighted(0.2)), 0..60),
             keys in prop::collection::vec(key(), 0..20),
         ) {
-            let (mut ranges, mut model) = (Ranges::default(), Vec::new());
+            let mut ranges = Ranges::default();
+            let mut model = Vec::new();
             for (number, (start, end, is_removed)) in intervals.iter().enumerate() {
                 let place = ranges.insert(KeyRange::new(start, end), number);
                 if *is_removed {

@@ -66,7 +66,9 @@ fn watch_advances_past_filtered_events() {
 
 #[test]
 fn compaction_ends_lagging_watch_unless_live_and_in_memory() {
-    let (all, oldest, ended) = (Ok(vec![(4, true), (5, true)]), Ok(vec![(4, false), (5, true)]), Err(Lost::Compacted(5)));
+    let all = Ok(vec![(4, true), (5, true)]);
+    let oldest = Ok(vec![(4, false), (5, true)]);
+    let ended = Err(Lost::Compacted(5));
     for (compacted, live, others) in [(3, &all, &all), (4, &all, &oldest), (5, &all, &ended)] {
         let memory = |follows| ResumeMode::of(4, follows, || compacted).map(|way| way.through_memory(batch(4..=5), || compacted));
         let disk = through_disk(4, Ok(batch(4..=5)), compacted, |error| error);
@@ -121,8 +123,10 @@ proptest! {
             if wanted > current {
                 continue;
             }
-            let (from, is_in_memory) = (position.next, position.next > current - kept);
-            let (to, way) = (current.min(from + room - 1), ResumeMode::of(from, position.follows(), || compacted));
+            let from = position.next;
+            let is_in_memory = position.next > current - kept;
+            let to = current.min(from + room - 1);
+            let way = ResumeMode::of(from, position.follows(), || compacted);
             compacted = compacted.max(compaction.map_or(0, |behind| current - behind));
             let read = way.and_then(|way| {
                 if is_in_memory {

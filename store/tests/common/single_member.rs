@@ -18,7 +18,8 @@ pub async fn member(directory: &tempfile::TempDir) -> Running {
 /// Like `member`, with options modified by `change`.
 pub async fn member_with(directory: &tempfile::TempDir, change: impl FnOnce(&mut Options)) -> Running {
     let ip = own_address();
-    let (clients, peers) = (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+    let clients = SocketAddr::new(ip, 2379);
+    let peers = SocketAddr::new(ip, 2380);
     let mut options = Options::new("a", directory.path().join("a"), clients, peers);
     options.initial_cluster = vec![("a".to_owned(), format!("http://{peers}"))];
     options.advertise_client_urls = vec![format!("http://{clients}")];

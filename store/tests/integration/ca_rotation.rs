@@ -49,12 +49,15 @@ async fn ca_rotation_fails_no_write_and_ends_connections_of_the_old_ca() {
         }
     };
     write_everywhere().await;
-    let (own, directory) = (&cluster.tls, tempfile::tempdir().unwrap());
+    let own = &cluster.tls;
+    let directory = tempfile::tempdir().unwrap();
     let new = certificates(directory.path(), &cluster.addresses.iter().map(|(client, _)| client.ip()).collect::<Vec<_>>());
-    let (both, old) = (directory.path().join("both.pem"), directory.path().join("old.pem"));
+    let both = directory.path().join("both.pem");
+    let old = directory.path().join("old.pem");
     replace(&both, &[ca(own), ca(&new)]);
     replace(&old, &[own.cert.as_path(), own.key.as_path()]);
-    let (removed, reissued) = (connector(&both, &old, &old), connector(ca(own), &new.cert, &new.key));
+    let removed = connector(&both, &old, &old);
+    let reissued = connector(ca(own), &new.cert, &new.key);
     let (client, peer) = cluster.addresses[0];
     let urls = [client, peer].map(|address| format!("https://{address}"));
 

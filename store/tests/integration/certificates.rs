@@ -21,6 +21,7 @@ pub fn certificates(directory: &Path, names: &[impl ToString]) -> TlsFiles {
         std::fs::write(&path, pem).unwrap();
         path
     };
-    let (cert, key) = (write("cert.pem", cert.pem()), write("key.pem", key.serialize_pem()));
+    let cert = write("cert.pem", cert.pem());
+    let key = write("key.pem", key.serialize_pem());
     TlsFiles::mutual(cert, key, write("ca.pem", authority_cert.pem()))
 }

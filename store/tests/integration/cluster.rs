@@ -79,7 +79,8 @@ async fn peer_traffic_is_counted_in_metrics() {
     let value = "v".repeat(10_000);
     let id = |member: usize| format!("{:x}", cluster.member(member).member_id());
     let is_counted = |leader: usize, follower: usize| {
-        let (to, from) = (format!("{{To=\"{}\"}}", id(follower)), format!("{{From=\"{}\"}}", id(leader)));
+        let to = format!("{{To=\"{}\"}}", id(follower));
+        let from = format!("{{From=\"{}\"}}", id(leader));
         metric_value(cluster.member(leader), &format!("etcd_network_peer_sent_bytes_total{to}")) >= 10_000.0
             && metric_value(cluster.member(follower), &format!("etcd_network_peer_received_bytes_total{from}")) >= 10_000.0
             && metric_value(cluster.member(leader), &format!("etcd_network_peer_round_trip_time_seconds_count{to}")) >= 1.0
@@ -400,7 +401,9 @@ async fn discovery_registers_members_up_to_configured_size() {
 async fn goes_on_when_members_are_lost(cluster: &mut Cluster, remote: Remote) {
     let watcher = remote.clone();
     let watching = tokio::spawn(async move {
-        let (mut seen, mut next, mut ended) = (Vec::new(), 2, 0);
+        let mut seen = Vec::new();
+        let mut next = 2;
+        let mut ended = 0;
         while seen.len() < 30 {
             let request =
                 pb::WatchCreateRequest { key: "k".into(), range_end: "l".into(), start_revision: next, ..Default::default() };

@@ -106,7 +106,8 @@ fn damage_a_value(directory: &Path) {
     // A running member may compact and delete SST files concurrently.
     let open = |table: PathBuf| fs::File::options().read(true).write(true).open(directory.join(table)).ok();
     let table = tables(directory).into_iter().filter_map(open).max_by_key(|table| table.metadata().unwrap().len()).unwrap();
-    let (middle, mut byte) = (table.metadata().unwrap().len() / 2, [0]);
+    let middle = table.metadata().unwrap().len() / 2;
+    let mut byte = [0];
     table.read_exact_at(&mut byte, middle).unwrap();
     table.write_all_at(&[byte[0] ^ 1], middle).unwrap();
 }
@@ -158,7 +159,8 @@ async fn fill(directory: &Path, ip: std::net::IpAddr) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_file_is_detected_and_no_sst_files_are_deleted() {
-    let (directory, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let directory = tempfile::tempdir().unwrap();
+    let ip = own_address();
     let whole = directory.path().join("whole");
     fill(&whole, ip).await;
     let mut damaged = PathBuf::new();
@@ -181,10 +183,12 @@ async fn missing_file_is_detected_and_no_sst_files_are_deleted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_state_is_detected_and_never_served() {
-    let (directory, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let directory = tempfile::tempdir().unwrap();
+    let ip = own_address();
     let whole = directory.path().join("whole");
     fill(&whole, ip).await;
-    let (files, mut noticed) = (files(&whole), 0);
+    let files = files(&whole);
+    let mut noticed = 0;
     for file in &files {
         let bytes = fs::read(whole.join(file)).unwrap();
         for flip in 0..FLIPS {
@@ -222,8 +226,10 @@ async fn snapshot_does_not_spread_corruption() {
     damage_a_value(&directory);
 
     cluster.start_member(behind).await;
-    let (damaged, revision) = (cluster.member(leader).clone(), cluster.member(leader).revision());
-    let (healed, mut has_ended) = (cluster.member(behind).clone(), false);
+    let damaged = cluster.member(leader).clone();
+    let revision = cluster.member(leader).revision();
+    let healed = cluster.member(behind).clone();
+    let mut has_ended = false;
     let healing = async {
         while healed.revision() < revision {
             // Stop the failed member, as its process would. On a busy machine leadership may move first, and the corruption stays
@@ -266,7 +272,8 @@ async fn ready_returns_error_if_member_fails_during_startup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_member_rejects_previous_members_log_in_wal_dir() {
-    let (directory, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let directory = tempfile::tempdir().unwrap();
+    let ip = own_address();
     let start = |data: &str| {
         Service::start(Options { log_dir: Some(directory.path().join("log")), ..options(&directory.path().join(data), ip) })
     };
@@ -283,7 +290,8 @@ async fn new_member_rejects_previous_members_log_in_wal_dir() {
 /// Only etcd's tools need the WAL mirror.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_starts_when_wal_mirror_cannot_be_created() {
-    let (directory, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let directory = tempfile::tempdir().unwrap();
+    let ip = own_address();
     fs::create_dir(directory.path().join("member")).unwrap();
     fs::write(directory.path().join("member/wal"), "in the way").unwrap();
     let member = Running(Service::start(Options { transcript: Some(5), ..options(directory.path(), ip) }).await.unwrap());
@@ -293,7 +301,8 @@ async fn member_starts_when_wal_mirror_cannot_be_created() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn initial_corrupt_check_does_not_wait_for_absent_peers() {
-    let (directory, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let directory = tempfile::tempdir().unwrap();
+    let ip = own_address();
     let mut options = Options { initial_corrupt_check: true, ..options(directory.path(), ip) };
     for other in ["second", "third"] {
         options.initial_cluster.push((other.to_owned(), format!("http://{}:2380", own_address())));
@@ -315,7 +324,8 @@ async fn until(mut has_worked: impl AsyncFnMut() -> bool) {
 async fn cluster_recovers_when_corrupt_member_is_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let places = [own_address(), own_address(), own_address(), own_address()];
-    let (name, url) = (|number: usize| format!("m{number}"), |number: usize| format!("http://{}:2380", places[number]));
+    let name = |number: usize| format!("m{number}");
+    let url = |number: usize| format!("http://{}:2380", places[number]);
     let of = |number: usize, cluster: [usize; 3]| Options {
         name: name(number),
         initial_cluster: cluster.map(|member| (name(member), url(member))).to_vec(),
@@ -331,7 +341,8 @@ async fn cluster_recovers_when_corrupt_member_is_replaced() {
         until(async || first.put(put(number)).await.is_ok()).await;
     }
     first.defragment().await.unwrap();
-    let (gone, data) = (first.member_id(), directory.path().join(name(0)));
+    let gone = first.member_id();
+    let data = directory.path().join(name(0));
     drop(first);
     closed(&data).await;
     damage_a_value(&data);

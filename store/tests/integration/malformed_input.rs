@@ -236,7 +236,8 @@ async fn malformed_grpc_requests_do_not_affect_other_clients() {
             let mangled: Vec<_> = (0..4).map(|_| mangled(&mut chance, message)).collect();
             let calls = mangled.into_iter().zip([&clients, &clients, &clients, &peers]);
             let call = move |((bytes, claimed), to): ((Vec<u8>, usize), &Channel)| {
-                let (path, to) = (path.clone(), to.clone());
+                let path = path.clone();
+                let to = to.clone();
                 async move { call(to, &path, &bytes, claimed).await }
             };
             calls.map(call).collect::<Vec<_>>()

@@ -68,7 +68,8 @@ async fn until<T, F: Future<Output = Option<T>>>(mut look: impl FnMut() -> F) ->
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn added_member_becomes_voter_and_original_member_is_removed() {
     let directory = tempfile::tempdir().unwrap();
-    let (first, second) = (addresses(), addresses());
+    let first = addresses();
+    let second = addresses();
     let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
     a.put(put("k", "1")).await.unwrap();
     let url = format!("http://{}", second.1);
@@ -104,7 +105,8 @@ async fn added_member_becomes_voter_and_original_member_is_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_is_promoted_once_it_has_caught_up() {
     let directory = tempfile::tempdir().unwrap();
-    let (first, second) = (addresses(), addresses());
+    let first = addresses();
+    let second = addresses();
     let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
     let learner = a.member_add(vec![format!("http://{}", second.1)], true, 1).await.unwrap();
     assert_eq!(a.member_change(Change::Promote(learner.id)).await, Err(Error::LearnerNotReady));
@@ -379,7 +381,8 @@ async fn role_permissions_are_enforced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn force_new_cluster_keeps_data_and_drops_other_members() {
     let directory = tempfile::tempdir().unwrap();
-    let (first, second) = (addresses(), addresses());
+    let first = addresses();
+    let second = addresses();
     let cluster = [("a", first.1), ("b", second.1)];
     let other = Running(Service::start(options("b", directory.path(), second, &cluster)).await.unwrap());
     let a = start(options("a", directory.path(), first, &cluster)).await;

@@ -32,7 +32,8 @@ async fn lease(handle: &Handle) -> i64 {
 async fn released_lock_is_acquired_by_next_waiter() {
     let directory = tempfile::tempdir().unwrap();
     let (handle, channel) = member(&directory).await;
-    let (first, second) = (lease(&handle).await, lease(&handle).await);
+    let first = lease(&handle).await;
+    let second = lease(&handle).await;
     let lock = |lease| {
         let mut client = LockClient::new(channel.clone());
         async move { client.lock(LockRequest { name: "jobs".into(), lease }).await }

@@ -96,7 +96,8 @@ async fn leader_that_cannot_be_dialed_transfers_leadership() {
     }
     let leader = cluster.leader(0).unwrap();
     cluster.doors[leader].send_replace(cluster.places.clone());
-    let (other, another) = ((leader + 1) % 3, (leader + 2) % 3);
+    let other = (leader + 1) % 3;
+    let another = (leader + 2) % 3;
     let moved = async {
         let mut leadership = cluster.members[other].leadership();
         let old = Some(cluster.members[leader].member_id());
@@ -126,7 +127,8 @@ async fn removed_member_is_notified_even_if_the_others_stop() {
     let cluster = Cluster::start(&[]).await;
     cluster.write(0).await;
     let leader = cluster.leader(0).unwrap();
-    let (gone, other) = (&cluster.members[(leader + 1) % 3], &cluster.members[(leader + 2) % 3]);
+    let gone = &cluster.members[(leader + 1) % 3];
+    let other = &cluster.members[(leader + 2) % 3];
     let removing = async { while gone.member_change(Change::Remove(gone.member_id())).await.is_err() {} };
     tokio::time::timeout(DEADLINE, removing).await.unwrap();
     tokio::join!(cluster.members[leader].shutdown(), other.shutdown());

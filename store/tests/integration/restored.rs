@@ -89,7 +89,8 @@ const ODDITIES: [Divergence; 3] = [Divergence::Value, Divergence::FewerRevisions
 /// Restores three members with matching logs, of which the third has a different state.
 pub async fn with_an_odd_one(directory: &Path, oddity: Divergence) -> Vec<Options> {
     const VALUE: &[u8] = b"what all should have";
-    let (file, other) = (directory.join("snapshot.db"), directory.join("other.db"));
+    let file = directory.join("snapshot.db");
+    let other = directory.join("other.db");
     let first = start(&cluster(directory, &["first"])).await;
     first[0].put(pb::PutRequest { value: VALUE.into(), ..put("k") }).await.unwrap();
     save(&first[0], &file).await;

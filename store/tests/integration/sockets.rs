@@ -81,8 +81,9 @@ async fn until_gone(paths: &[&Path]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_are_served_on_unix_sockets_alongside_tcp() {
     let directory = tempfile::tempdir().unwrap();
-    let (first, http, metrics) =
-        (directory.path().join("localhost:2379"), directory.path().join("http"), directory.path().join("metrics"));
+    let first = directory.path().join("localhost:2379");
+    let http = directory.path().join("http");
+    let metrics = directory.path().join("metrics");
     // A member that was killed left its socket behind.
     drop(std::os::unix::net::UnixListener::bind(&first).unwrap());
     let port = std::net::SocketAddr::new(own_address(), 2379);
@@ -150,7 +151,8 @@ async fn three_members_replicate_over_unix_sockets_with_and_without_tls() {
         let mut members = Vec::new();
         for name in names {
             std::fs::create_dir(directory.path().join(name)).unwrap();
-            let (client, peer) = (file(&place(name, "client"), false), file(&place(name, "peer:2380"), false));
+            let client = file(&place(name, "client"), false);
+            let peer = file(&place(name, "peer:2380"), false);
             let mut options = Options::new(name, directory.path().join(name).join("data"), client, peer);
             let url = |name: &str| (name.to_owned(), format!("{scheme}://{}", place(name, "peer:2380").display()));
             options.initial_cluster = names.map(url).to_vec();

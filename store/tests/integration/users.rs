@@ -94,7 +94,8 @@ async fn users_and_tokens_are_immediately_visible_on_other_members() {
     let directory = tempfile::tempdir().unwrap();
     let members = members(&directory, 2, "simple").await;
     let [(_, first), (_, second)] = members.as_slice() else { panic!("{}", members.len()) };
-    let (mut here, mut there) = (AuthClient::new(first.clone()), AuthClient::new(second.clone()));
+    let mut here = AuthClient::new(first.clone());
+    let mut there = AuthClient::new(second.clone());
     for number in 0..TIMES {
         let name = format!("u{number}");
         here.user_add(pb::AuthUserAddRequest { name: name.clone(), password: "p".into(), ..Default::default() }).await.unwrap();
@@ -182,7 +183,8 @@ async fn serializable_read_with_stale_token_needs_no_quorum_after_auth_disable()
     let token = token(&way).await;
     AuthClient::new(way.clone()).auth_disable(with_token(&token, pb::AuthDisableRequest {})).await.unwrap();
     let failed_requests = || {
-        let (mut registry, mut page) = (prometheus_client::registry::Registry::default(), String::new());
+        let mut registry = prometheus_client::registry::Registry::default();
+        let mut page = String::new();
         member.register_metrics(&mut registry);
         prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();
         page.lines().find(|line| line.contains("slow_read_indexes_total ")).unwrap().to_owned()
@@ -223,7 +225,8 @@ async fn password_can_be_changed_by_supplying_a_hash() {
     enable_auth(&way).await;
     let token = token(&way).await;
     let change = |hash: &str| {
-        let (name, hashed_password) = ("root".to_owned(), hash.to_owned());
+        let name = "root".to_owned();
+        let hashed_password = hash.to_owned();
         with_token(&token, pb::AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() })
     };
     let login = |password: &str| pb::AuthenticateRequest { name: "root".into(), password: password.into() };
@@ -251,8 +254,9 @@ async fn password_login_of_no_password_user_returns_specific_error() {
 async fn failed_relock_does_not_release_held_lock() {
     let directory = tempfile::tempdir().unwrap();
     let (_member, way) = members(&directory, 1, "simple").await.remove(0);
-    let (mut auth, mut locks, mut keys) =
-        (AuthClient::new(way.clone()), LockClient::new(way.clone()), KvClient::new(way.clone()));
+    let mut auth = AuthClient::new(way.clone());
+    let mut locks = LockClient::new(way.clone());
+    let mut keys = KvClient::new(way.clone());
     LeaseClient::new(way.clone()).lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap();
     let jobs = || LockRequest { name: "jobs".into(), lease: 7 };
     let key = within(locks.lock(jobs())).await.unwrap().into_inner().key;
@@ -275,7 +279,8 @@ async fn failed_relock_does_not_release_held_lock() {
 async fn post(member: &Running, files: &TlsFiles, path: &str, body: &str) -> String {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(files.ca.as_ref().unwrap()).unwrap()).unwrap();
-    let (cert, key) = (CertificateDer::from_pem_file(&files.cert).unwrap(), PrivateKeyDer::from_pem_file(&files.key).unwrap());
+    let cert = CertificateDer::from_pem_file(&files.cert).unwrap();
+    let key = PrivateKeyDer::from_pem_file(&files.key).unwrap();
     let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config.with_client_auth_cert(vec![cert], key).unwrap()));

@@ -34,7 +34,8 @@ impl Plan {
     }
 
     fn options(&self, member: usize, log_version: LogVersion) -> Options {
-        let (name, at) = (format!("m{member}"), |port| SocketAddr::new(self.addresses[member], port));
+        let name = format!("m{member}");
+        let at = |port| SocketAddr::new(self.addresses[member], port);
         let listed = 0..self.founders.max(member + 1);
         Options {
             initial_cluster: listed.map(|member| (format!("m{member}"), self.url(member))).collect(),

@@ -94,7 +94,8 @@ async fn watch_receives_its_events_before_progress_that_covers_them() {
         written
     }));
     let listening = async {
-        let (mut received, mut progress) = (vec![Vec::new(); wanted.len()], 0);
+        let mut received = vec![Vec::new(); wanted.len()];
+        let mut progress = 0;
         stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         while progress < last {
             let answer = stream.next().await;
@@ -141,7 +142,8 @@ async fn idle_watch_survives_compaction_of_unrelated_history() {
 
 /// Whether events are pending because a stream's buffer is full.
 fn is_starved(member: &Handle) -> bool {
-    let (mut registry, mut text) = (prometheus_client::registry::Registry::default(), String::new());
+    let mut registry = prometheus_client::registry::Registry::default();
+    let mut text = String::new();
     member.register_metrics(&mut registry);
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
     text.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_pending_events_total ")).unwrap() != "0"
@@ -160,7 +162,8 @@ async fn stalled_watch_receives_all_events_or_a_compaction_error() {
             Channel::from_shared(format!("http://{}", member.client_address())).unwrap().initial_stream_window_size(1 << 16);
         let mut stream = Stream::over(within(narrow.connect()).await.unwrap(), vec![watch("key", "")]).await;
         let mut near = member.watch(watch("key", "")).await.unwrap();
-        let (first, last) = (member.revision() + 1, member.revision() + PUTS);
+        let first = member.revision() + 1;
+        let last = member.revision() + PUTS;
         for _ in 0..PUTS {
             put(&member, "key", bytes).await;
         }
@@ -172,7 +175,8 @@ async fn stalled_watch_receives_all_events_or_a_compaction_error() {
         .await;
         member.compact(pb::CompactionRequest { revision: last, physical: true }).await.unwrap();
         for is_near in [false, true] {
-            let (mut next, mut compacted) = (first, 0);
+            let mut next = first;
+            let mut compacted = 0;
             while next <= last && compacted == 0 {
                 let answer = if is_near { within(near.recv()).await.unwrap() } else { stream.next().await };
                 for revision in revisions(&answer) {
@@ -227,8 +231,10 @@ async fn watch_honors_event_filters_and_prev_kv() {
     use EventType::{Delete, Put};
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
-    let (made, changed) = (put(&member, "k", 1).await, put(&member, "k", 2).await);
-    let (removed, again) = (delete(&member, "k", "").await, put(&member, "k", 3).await);
+    let made = put(&member, "k", 1).await;
+    let changed = put(&member, "k", 2).await;
+    let removed = delete(&member, "k", "").await;
+    let again = put(&member, "k", 3).await;
     // Each expected event is (type, revision, length of the previous value).
     let check = async |filter: Option<FilterType>, prev_kv: bool, expected: &[(EventType, i64, Option<usize>)]| {
         let filters = filter.into_iter().map(i32::from).collect();
@@ -261,7 +267,8 @@ async fn large_revision_is_fragmented_only_on_request() {
         put(&member, &format!("k/{number}"), 350 << 10).await;
     }
     let wanted = |fragment| vec![pb::WatchCreateRequest { fragment, prev_kv: true, ..watch("k/", "k0") }];
-    let (mut in_parts, mut whole) = (Stream::of(&member, wanted(true)).await, Stream::of(&member, wanted(false)).await);
+    let mut in_parts = Stream::of(&member, wanted(true)).await;
+    let mut whole = Stream::of(&member, wanted(false)).await;
     let removed = delete(&member, "k/", "k0").await;
     let mut events = Vec::new();
     for (fragment, count) in [(true, 2), (true, 2), (false, 1)] {
@@ -277,7 +284,8 @@ async fn large_revision_is_fragmented_only_on_request() {
 async fn invalid_watch_is_rejected_with_reason_and_stream_stays_open() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
-    let (gone, revision) = (put(&member, "k", 1).await, put(&member, "k", 1).await);
+    let gone = put(&member, "k", 1).await;
+    let revision = put(&member, "k", 1).await;
     member.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
     let from = |start_revision| pb::WatchCreateRequest { start_revision, ..watch("k", "") };
     let mut stream = Stream::of(&member, vec![from(gone)]).await;
@@ -356,7 +364,8 @@ async fn pair(directory: &tempfile::TempDir) -> (Running, Running) {
         options.initial_cluster = places.iter().map(|(name, ip)| ((*name).to_owned(), format!("http://{ip}:2380"))).collect();
         Running(Service::start(options).await.unwrap())
     };
-    let (first, second) = (Box::pin(start(places[0])).await, Box::pin(start(places[1])).await);
+    let first = Box::pin(start(places[0])).await;
+    let second = Box::pin(start(places[1])).await;
     within(first.ready()).await.unwrap();
     within(second.ready()).await.unwrap();
     (first, second)
@@ -390,7 +399,8 @@ async fn require_leader_requests_fail_on_member_without_quorum() {
     let (member, other) = pair(&directory).await;
     let way = crate::single_member::channel(&member).await;
     let mut patient = Stream::of(&member, vec![]).await;
-    let (mut watches, silence) = (WatchClient::new(way.clone()), futures::stream::pending::<pb::WatchRequest>);
+    let mut watches = WatchClient::new(way.clone());
+    let silence = futures::stream::pending::<pb::WatchRequest>;
     let mut events = admitted(async || watches.watch(with_leader(silence())).await).await.into_inner();
     let mut leases = LeaseClient::new(way.clone());
     let renewing = async || {

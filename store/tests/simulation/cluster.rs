@@ -44,7 +44,8 @@ impl Cluster {
         clock::set(0);
         let trace = Arc::new(Trace::default());
         let network = Network::new(SEED, Latency { least_ms: 1, spread_ms: 0 }, trace.clone());
-        let (mut members, mut all_options) = (vec![], vec![]);
+        let mut members = vec![];
+        let mut all_options = vec![];
         for number in 0..many {
             let options = options(number, many, change);
             all_options.push(options.clone());
@@ -60,7 +61,8 @@ impl Cluster {
 
     /// Cuts the power of a member, and starts it again.
     pub fn power_cycle(&mut self, number: usize) -> Result<(), String> {
-        let (member, options) = (&mut self.members[number], self.options[number].clone());
+        let member = &mut self.members[number];
+        let options = self.options[number].clone();
         let restarted =
             member.power_cut(&self.network).and_then(|()| member.start(options, &self.network, self.trace.clone(), drop));
         restarted.map_err(|error| error.to_string())
@@ -118,13 +120,15 @@ impl Cluster {
     }
 
     pub fn grant(&mut self, number: usize, ttl: i64) -> Result<i64, String> {
-        let (handle, request) = (self.handle(number)?, pb::LeaseGrantRequest { id: 0, ttl });
+        let handle = self.handle(number)?;
+        let request = pb::LeaseGrantRequest { id: 0, ttl };
         self.ask(number, async move { handle.lease_grant(request).await.map(|granted| granted.id) })
     }
 
     /// A lease's remaining TTL in seconds; negative if it does not exist.
     pub fn left(&mut self, number: usize, id: i64) -> Result<i64, String> {
-        let (handle, request) = (self.handle(number)?, pb::LeaseTimeToLiveRequest { id, keys: false });
+        let handle = self.handle(number)?;
+        let request = pb::LeaseTimeToLiveRequest { id, keys: false };
         self.ask(number, async move { handle.lease_time_to_live(request).await.map(|time| time.ttl) })
     }
 }

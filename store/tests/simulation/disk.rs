@@ -74,7 +74,8 @@ impl Disk {
     /// Creates an empty disk.
     pub fn new(speed: Speed, random: StdRng) -> Self {
         let inner = Inner { random, seen: Image::default(), durable: Image::default(), unsynced: vec![] };
-        let (lies, broken) = (AtomicBool::new(false), AtomicBool::new(false));
+        let lies = AtomicBool::new(false);
+        let broken = AtomicBool::new(false);
         Self { speed, inner: Mutex::new(inner), ignores_sync: lies, broken, stall_ms: Mutex::new(0), syncs: AtomicU64::new(0) }
     }
 

@@ -28,7 +28,8 @@ pub async fn reader(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, m
         if revision < 1 {
             continue;
         }
-        let (key, range_end) = ("key/".into(), "key0".into());
+        let key = "key/".into();
+        let range_end = "key0".into();
         let request = pb::RangeRequest { key, range_end, revision, serializable: true, ..Default::default() };
         let found = match handle.range(request).await {
             Ok(answer) => Some(answer.kvs.iter().filter_map(|kv| Some((to_key(&kv.key)?, to_entry(kv)?))).collect()),

@@ -109,7 +109,8 @@ fn renewal_acknowledged_by_deposed_leader_reaches_new_leader(root: &Path) -> Res
     let next =
         cluster.until("next leader", |cluster| others.into_iter().find(|other| cluster.handle(*other).is_ok_and(leads)))?;
     cluster.pass(6000);
-    let (reader, holder) = (cluster.handle(first)?, cluster.handle(first)?);
+    let reader = cluster.handle(first)?;
+    let holder = cluster.handle(first)?;
     cluster.members[first].spawn(async move {
         drop(reader.range(pb::RangeRequest { key: "any".into(), ..Default::default() }).await);
     });

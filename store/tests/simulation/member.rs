@@ -62,7 +62,8 @@ struct Running {
 impl Member {
     /// Whether both watchers have received all their events up to `revision`.
     pub fn watchers_caught_up(&self, revision: i64) -> bool {
-        let (all, one) = (self.watched.lock(), self.parked.lock());
+        let all = self.watched.lock();
+        let one = self.parked.lock();
         let last_revision = |watched: &Watched| watched.messages.last().map_or(1, |last| last.revision);
         let last_of_one =
             all.messages.iter().rev().flat_map(|message| message.events.iter().rev()).find(|event| event.key == ONE_KEY);
@@ -143,7 +144,10 @@ impl Member {
         let surroundings = Environment { log: self.disk.clone(), dial, peers };
         let handle = Arc::new(Mutex::new(None));
         let refused = Arc::new(Mutex::new(None));
-        let (slot, refusal, watched, parked) = (handle.clone(), refused.clone(), self.watched.clone(), self.parked.clone());
+        let slot = handle.clone();
+        let refusal = refused.clone();
+        let watched = self.watched.clone();
+        let parked = self.parked.clone();
         runtime.spawn(async move {
             match Service::start_within(options, surroundings).await {
                 Ok(started) => {

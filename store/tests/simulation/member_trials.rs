@@ -37,7 +37,8 @@ pub fn all() -> ExitCode {
 
 fn leader_keeps_leadership_when_purging_during_disk_stall(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, short_log)?;
-    let (leader, terms) = (cluster.leader()?, cluster.terms());
+    let leader = cluster.leader()?;
+    let terms = cluster.terms();
     let answers = purge_in_a_stall(&mut cluster, leader)?;
     cluster.pass(STALL_MS + 1000);
     let later = cluster.terms();
@@ -76,7 +77,8 @@ fn purge_in_a_stall(cluster: &mut Cluster, leader: usize) -> Result<Answers, Str
 /// This also models a stall of the state's disk during an apply, which blocks the lease expiry loop as a pause does.
 fn paused_member_does_not_expire_renewed_leases(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 1, |_| {})?;
-    let (held, forsaken) = (cluster.grant(0, 3)?, cluster.grant(0, 3)?);
+    let held = cluster.grant(0, 3)?;
+    let forsaken = cluster.grant(0, 3)?;
     cluster.members[0].spawn(hold(cluster.handle(0)?, held, false));
     cluster.pass(700);
     cluster.members[0].spawn(tokio::time::advance(Duration::from_millis(STALL_MS)));
@@ -149,7 +151,8 @@ fn auto_compaction_retains_configured_revisions(root: &Path) -> Result<(), Strin
 
 /// Whether member 0 can read at `revision`; false if it is compacted.
 fn is_there(cluster: &mut Cluster, revision: i64) -> Result<bool, String> {
-    let (handle, request) = (cluster.handle(0)?, pb::RangeRequest { key: "written".into(), revision, ..Default::default() });
+    let handle = cluster.handle(0)?;
+    let request = pb::RangeRequest { key: "written".into(), revision, ..Default::default() };
     let read = async move {
         match handle.range(request).await {
             Err(Error::Compacted) => Ok(0),
@@ -176,7 +179,8 @@ struct Answers {
 fn write(cluster: &mut Cluster, number: usize, writers: usize, pause_ms: u64) -> Result<Answers, String> {
     let answers = Answers { revisions: Arc::default(), writers };
     for _ in 0..writers {
-        let (handle, revisions) = (cluster.handle(number)?, answers.revisions.clone());
+        let handle = cluster.handle(number)?;
+        let revisions = answers.revisions.clone();
         cluster.members[number].spawn(async move {
             let answer = handle.put(pb::PutRequest { key: "written".into(), ..Default::default() }).await;
             revisions.lock().push(answer.map(|put| put.header.unwrap_or_default().revision));

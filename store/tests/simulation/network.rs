@@ -145,7 +145,8 @@ impl Network {
             inner.next += 1;
             pipe
         };
-        let (there, back) = (pipe(from, to), pipe(to, from));
+        let there = pipe(from, to);
+        let back = pipe(to, from);
         self.trace.note(format_args!("net {from}>{to} connects"));
         let tap = self.forgery.get().copied().map(Tap::new);
         let accepted = Stream { reads: there.clone(), writes: back.clone(), side: Side::Called, tap: tap.clone() };
@@ -176,7 +177,8 @@ pub fn host(member: usize) -> String {
 
 impl Dial for Dialer {
     fn dial(&self, host: String, _port: u16) -> Dialing {
-        let (network, from) = (self.network.clone(), self.member);
+        let network = self.network.clone();
+        let from = self.member;
         Box::pin(async move {
             let to = host.rsplit_once('-').and_then(|(_, number)| number.parse().ok()).ok_or(ErrorKind::NotFound)?;
             tokio::time::sleep(Duration::from_millis(2 * network.latency.least_ms)).await;

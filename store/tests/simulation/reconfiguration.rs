@@ -72,11 +72,13 @@ impl Operator {
         let able = members.iter().filter(|member| member.number != change.member() && member.handle().is_some());
         let able: Vec<&Member> = able.collect();
         let chosen = usize::try_from(mix(seed, now)).unwrap_or(0).checked_rem(able.len())?;
-        let (member, handle) = (able[chosen], able[chosen].handle()?);
+        let member = able[chosen];
+        let handle = able[chosen].handle()?;
         self.requested_ms = Some(now);
         self.outcome = Arc::default();
         trace.note(format_args!("member {} receives: {change:?}", member.number));
-        let (result, trace) = (self.outcome.clone(), trace.clone());
+        let result = self.outcome.clone();
+        let trace = trace.clone();
         member.spawn(async move {
             let done = ask(&handle, change, now, &trace).await;
             *result.lock() = Some(done);

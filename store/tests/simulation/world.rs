@@ -396,7 +396,9 @@ impl Clients {
         }
         if self.with_leases {
             let name = format!("holder of leases of member {member}, begun at {now}");
-            let (history, leases, trace) = (self.history.clone(), self.leases.clone(), self.trace.clone());
+            let history = self.history.clone();
+            let leases = self.leases.clone();
+            let trace = self.trace.clone();
             let client = leases::client(name, handle.clone(), history, leases, trace, random(1 << 32));
             tokio::spawn(until(self.closed.clone(), client));
         }

@@ -53,7 +53,9 @@ pub fn spdy_seeds() -> Seeds {
         let syn_stream = control(1, &[&[0, 0, 0, 1, 0, 0, 0, 0, 0, 0][..], zlib_header, &block[..]].concat());
         let syn_reply = control(2, &[&[0, 0, 0, 1][..], &block[..]].concat());
         let data = [vec![0, 0, 0, 1], length_prefixed(b"input")].concat();
-        let (reset, ping, go_away) = (control(3, &[1; 8]), control(6, &[1; 4]), control(7, &[0; 8]));
+        let reset = control(3, &[1; 8]);
+        let ping = control(6, &[1; 4]);
+        let go_away = control(7, &[0; 8]);
         [syn_stream, syn_reply, data, reset, ping, go_away].concat()
     };
     // The second header names SPDY's dictionary.

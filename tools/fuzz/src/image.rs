@@ -68,7 +68,8 @@ fn docker_archive(layer: &[u8]) -> Result<Vec<u8>> {
 fn oci_layout(documents: &str) -> Result<Vec<u8>> {
     let mut archive = Builder::new(Vec::new());
     let mut add = |name: &str, contents: &[u8]| archive.append_data(&mut header(EntryType::Regular, contents), name, contents);
-    let (mut digests, mut document) = (vec![sha256(&EMPTY_LAYER)], String::new());
+    let mut digests = vec![sha256(&EMPTY_LAYER)];
+    let mut document = String::new();
     add(&format!("blobs/sha256/{}", digests[0]), &EMPTY_LAYER)?;
     for line in documents.lines().take(9) {
         document = line.to_owned();

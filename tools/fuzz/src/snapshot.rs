@@ -67,7 +67,8 @@ fn header(id: u64, kind: u16, elements: u16) -> Vec<u8> {
 }
 
 fn meta(pages: u64) -> Vec<u8> {
-    let (magic, version) = (0xED0C_DAED_u32, 2);
+    let magic = 0xED0C_DAED_u32;
+    let version = 2;
     let mut fields = [magic, version, PAGE_BYTES as u32, 0].map(u32::to_le_bytes).concat();
     fields.extend([ROOT, 0, 0, pages, 1].map(u64::to_le_bytes).concat());
     let fnv =
@@ -77,7 +78,8 @@ fn meta(pages: u64) -> Vec<u8> {
 
 /// The entries of the root page are buckets.
 fn leaf(id: u64, entries: &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> {
-    let (mut page, mut data) = (header(id, LEAF, entries.len() as u16), Vec::<u8>::new());
+    let mut page = header(id, LEAF, entries.len() as u16);
+    let mut data = Vec::<u8>::new();
     for (index, (key, value)) in entries.iter().enumerate() {
         let offset = (entries.len() - index) * HEADER_BYTES + data.len();
         page.extend([usize::from(id == ROOT), offset, key.len(), value.len()].map(|field| (field as u32).to_le_bytes()).concat());

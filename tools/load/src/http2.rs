@@ -133,7 +133,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         stream.write_all(&hello).await?;
         stream.flush().await?;
         // Wraps around so that the first stream ID is 1.
-        let (room, call) = (vec![0; BUFFER_BYTES], u32::MAX);
+        let room = vec![0; BUFFER_BYTES];
+        let call = u32::MAX;
         Ok(Self { stream, is_secure, authority, buffer: room, received: 0..0, call, is_ended: true, unread: 0 })
     }
 
@@ -198,7 +199,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
                 return Ok(None);
             };
             let [long, longer, length, kind, flags, stream @ ..] = *head;
-            let (length, stream) = (u32::from_be_bytes([0, long, longer, length]) as usize, u32::from_be_bytes(stream));
+            let length = u32::from_be_bytes([0, long, longer, length]) as usize;
+            let stream = u32::from_be_bytes(stream);
             if length > FRAME_BYTES_MAX {
                 return Err(gone("the server exceeded the maximum frame size"));
             }

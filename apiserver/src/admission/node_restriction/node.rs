@@ -32,7 +32,8 @@ pub fn check(node: &str, request: &Request<'_>, object: &Value, old: &Value) -> 
     let changed = |pointer: &str| {
         let read = |value: &Value| value.at(pointer).filter(|value| !value.is_null()).cloned();
         let empty = |value: &Option<Value>| value.as_ref().is_none_or(|value| value.as_array().is_some_and(Vec::is_empty));
-        let (new, old) = (read(object), read(old));
+        let new = read(object);
+        let old = read(old);
         new != old && !(empty(&new) && empty(&old))
     };
     let labels = forbidden_labels(object, old);
@@ -60,7 +61,8 @@ pub fn check(node: &str, request: &Request<'_>, object: &Value, old: &Value) -> 
 /// Changed labels that a node may not set or remove.
 fn forbidden_labels<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
     let labels = |object: &'a Value| object.at("/metadata/labels").and_then(Value::as_object);
-    let (new, old) = (labels(new), labels(old));
+    let new = labels(new);
+    let old = labels(old);
     let names = new.into_iter().chain(old).flat_map(serde_json::Map::keys);
     let value = |labels: Option<&'a serde_json::Map<String, Value>>, name: &str| labels.and_then(|labels| labels.get(name));
     names.filter(|name| value(new, name) != value(old, name)).map(String::as_str).filter(|name| is_forbidden(name)).collect()

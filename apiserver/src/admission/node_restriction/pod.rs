@@ -75,7 +75,8 @@ impl NodeContext<'_> {
             return forbid(format!("node {node:?} must not set blockOwnerDeletion on an owner reference"));
         }
         let Some(itself) = self.itself else { return Err(Refusal::NotFound("nodes", node.to_owned())) };
-        let (expected, found) = (text(owner, "/uid"), meta::uid(itself));
+        let expected = text(owner, "/uid");
+        let found = meta::uid(itself);
         if expected != found {
             return forbid(format!("node {node} UID mismatch: expected {expected} got {found}"));
         }

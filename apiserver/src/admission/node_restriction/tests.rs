@@ -25,7 +25,9 @@ fn check(path: (&str, &str, &str), operation: Operation, name: &str, object: &Va
 #[test]
 fn node_may_write_only_its_own_node_lease_and_pods() {
     use Operation::{Create, Delete, Update};
-    let (none, mine, others) = (Value::Null, json!({"spec": {"nodeName": "n"}}), json!({"spec": {"nodeName": "m"}}));
+    let none = Value::Null;
+    let mine = json!({"spec": {"nodeName": "n"}});
+    let others = json!({"spec": {"nodeName": "m"}});
     let token = |uid: &str| json!({"spec": {"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid}}});
     let tainted = json!({"spec": {"taints": [{"key": "a"}]}});
     let cases = [
@@ -103,7 +105,8 @@ fn node_may_set_only_kubelet_and_unreserved_labels() {
 #[test]
 fn node_cannot_set_config_source() {
     let node = |source: Value| json!({"metadata": {"name": "n"}, "spec": {"configSource": source}});
-    let (some, none) = (node(json!({"configMap": {"name": "a"}})), node(Value::Null));
+    let some = node(json!({"configMap": {"name": "a"}}));
+    let none = node(Value::Null);
     let write = |operation: Operation, new: &Value, old: &Value| check(("", "nodes", ""), operation, "n", new, old).is_ok();
     assert!(!write(Operation::Create, &some, &Value::Null) && write(Operation::Create, &none, &Value::Null));
     assert!(!write(Operation::Update, &some, &none) && write(Operation::Update, &some, &some));

@@ -156,7 +156,8 @@ fn key(of: Type, request: &Request<'_>, event: &Value) -> String {
         Type::User => request.user.name.clone(),
         Type::SourceAndObject => {
             // Events of both API groups arrive here in the storage version.
-            let (source, about) = (&event["source"], &event["involvedObject"]);
+            let source = &event["source"];
+            let about = &event["involvedObject"];
             let parts =
                 [&source["component"], &source["host"], &about["kind"], &about["namespace"], &about["name"], &about["uid"]];
             let parts = parts.into_iter().chain([&about["apiVersion"]]);

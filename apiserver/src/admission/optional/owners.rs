@@ -44,7 +44,8 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
         }
         for owner in held_up {
             let Some(resource) = resource_of(context, owner) else {
-                let (version, kind) = (text(owner, "apiVersion"), text(owner, "kind"));
+                let version = text(owner, "apiVersion");
+                let kind = text(owner, "kind");
                 return Err(request.forbidden(format!(
                     "cannot set blockOwnerDeletion in this case because cannot find RESTMapping for APIVersion {version} Kind {kind}: no matches for kind {kind:?} in version {version:?}"
                 )));
@@ -86,7 +87,8 @@ fn newly_blocked_owners<'a>(object: &'a Value, old: &Value) -> Vec<&'a Value> {
 }
 
 fn resource_of(context: &Context, owner: &Value) -> Option<&'static Resource> {
-    let (version, kind) = (text(owner, "apiVersion"), text(owner, "kind"));
+    let version = text(owner, "apiVersion");
+    let kind = text(owner, "kind");
     kontiki_api::registry::find_kind(version, kind).or_else(|| context.storage.caches.custom.find_kind(version, kind))
 }
 

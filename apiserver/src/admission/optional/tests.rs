@@ -150,7 +150,8 @@ async fn block_owner_deletion_requires_finalizers_permission() {
         let owner = json!({ "apiVersion": "v1", "kind": "Secret", "name": "o", "uid": "1", "blockOwnerDeletion": blocks });
         json!({ "metadata": { "name": name, "ownerReferences": [owner] } })
     };
-    let (path, ann) = ("/api/v1/namespaces/default/configmaps", UserInfo::authenticated("ann", [""; 0]));
+    let path = "/api/v1/namespaces/default/configmaps";
+    let ann = UserInfo::authenticated("ann", [""; 0]);
     let (code, made) = testing::call(&handle, &ann, Method::POST, path, &owned("a", false)).await;
     assert_eq!(code, 201, "{made}");
     let (code, refused) = testing::call(&handle, &ann, Method::POST, path, &owned("b", true)).await;

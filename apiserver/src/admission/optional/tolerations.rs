@@ -104,7 +104,9 @@ fn covers(wide: &Value, narrow: &Value) -> bool {
     if wide == narrow {
         return true;
     }
-    let (key, effect, exists) = (text(wide, "key"), text(wide, "effect"), operator(wide) == "Exists");
+    let key = text(wide, "key");
+    let effect = text(wide, "effect");
+    let exists = operator(wide) == "Exists";
     if key != text(narrow, "key") && !(key.is_empty() && exists) || effect != text(narrow, "effect") && !effect.is_empty() {
         return false;
     }

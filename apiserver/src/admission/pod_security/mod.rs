@@ -148,7 +148,8 @@ impl PodSecurity {
         if !errors.is_empty() && (request.operation == Operation::Create || errors != known) {
             return Err(Status::invalid("", "Namespace", meta::name(object), &errors));
         }
-        let (name, is_new) = (meta::name(object), request.operation == Operation::Create);
+        let name = meta::name(object);
+        let is_new = request.operation == Operation::Create;
         if !is_new && (policy.enforce == before.enforce || !policy.enforce.is_stricter(before.enforce)) {
             return Ok(());
         }

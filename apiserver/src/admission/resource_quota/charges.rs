@@ -63,7 +63,8 @@ impl ChargeQueue {
         let mut verdict = answer.try_recv();
         if matches!(verdict, Err(TryRecvError::Empty)) {
             let waiting = std::mem::take(&mut *self.waiting.lock());
-            let (storage, namespace) = (storage.clone(), namespace.to_owned());
+            let storage = storage.clone();
+            let namespace = namespace.to_owned();
             let decided = tokio::spawn(async move {
                 answer_all(&storage, &namespace, waiting).await;
                 drop(turn);
@@ -258,7 +259,9 @@ mod tests {
     }
 
     fn charge(dry_run: bool) -> Charge {
-        let (key, object, extended) = (CONFIG_MAPS, json!({}), ExtendedResources::default());
+        let key = CONFIG_MAPS;
+        let object = json!({});
+        let extended = ExtendedResources::default();
         Charge { key, object, old: Value::Null, extended, is_status: false, dry_run }
     }
 
@@ -287,7 +290,8 @@ mod tests {
     #[tokio::test]
     async fn batch_completes_when_lock_holder_is_cancelled() {
         let handle = with_quotas("9").await;
-        let (storage, line) = (&handle.server().storage, ChargeQueue::default());
+        let storage = &handle.server().storage;
+        let line = ChargeQueue::default();
         let turn = Arc::clone(&line.batch_lock).lock_owned().await;
         let [mut first, mut second] = [(); 2].map(|()| Box::pin(line.submit(storage, "default", charge(false))));
         assert!(futures::poll!(&mut first).is_pending() && futures::poll!(&mut second).is_pending());

@@ -263,7 +263,8 @@ async fn user_headers_are_trusted_only_from_front_proxy() {
 #[tokio::test]
 async fn static_token_is_valid_only_for_api_server_audiences() {
     let token_file = TokenFile::parse(b"secret,ann,1,admins").unwrap();
-    let (authenticator, now) = (authenticator(&[]).with(&Settings { token_file, ..Settings::default() }), Timestamp::UNIX_EPOCH);
+    let authenticator = authenticator(&[]).with(&Settings { token_file, ..Settings::default() });
+    let now = Timestamp::UNIX_EPOCH;
     let user =
         async |token| authenticator.authenticate(&Peer::default(), "/api", &bearer(token), now).await.map(|found| found.user);
     let ann = user("secret").await.unwrap();
@@ -320,7 +321,8 @@ async fn token_review_accepts_bootstrap_tokens_if_enabled() {
     }
     let mut authenticator = authenticator(&[]);
     authenticator.objects = Arc::new(Apart(fixed(&[("secrets", "bootstrap-token-abcdef", secret)]), fixed(&[])));
-    let (key, user) = (kontiki_api::registry::reviews::TOKEN_REVIEWS, UserInfo::anonymous());
+    let key = kontiki_api::registry::reviews::TOKEN_REVIEWS;
+    let user = UserInfo::anonymous();
     for is_on in [true, false] {
         authenticator.bootstrap_tokens = is_on;
         let review = json!({"spec": {"token": "abcdef.0123456789abcdef"}});
@@ -333,7 +335,8 @@ async fn token_review_accepts_bootstrap_tokens_if_enabled() {
 async fn corrupted_token_is_rejected() {
     let authenticator = authenticator(&[account()]);
     let answer = request(&authenticator, json!({})).await.unwrap();
-    let (valid, now) = (answer["status"]["token"].as_str().unwrap(), at("2026-01-01T00:00:10Z"));
+    let valid = answer["status"]["token"].as_str().unwrap();
+    let now = at("2026-01-01T00:00:10Z");
     assert!(authenticator.token(valid, authenticator.audiences(), now).await.is_ok());
     for bytes in crate::testing::damage::damaged(valid.as_bytes(), 150) {
         let token = String::from_utf8_lossy(&bytes);

@@ -81,7 +81,8 @@ fn serving(resolver: Arc<dyn ResolvesServerCert>) -> Serving {
 
 #[test]
 fn front_proxy_and_user_certificates_are_not_interchangeable() {
-    let (users, proxies) = (Authority::new("users"), Authority::new("proxies"));
+    let users = Authority::new("users");
+    let proxies = Authority::new("proxies");
     let peer = |front_proxy: Option<&[&str]>, leaf: CertificateDer<'static>| {
         let front_proxy = front_proxy.map(|names| {
             let allowed_names = names.iter().map(|name| (*name).to_owned()).collect();
@@ -114,7 +115,8 @@ fn no_certificate_authenticates_a_user_without_client_ca() {
 
 #[test]
 fn added_ca_applies_to_next_connection() {
-    let (before, added) = (self::Authority::new("before"), self::Authority::new("added"));
+    let before = self::Authority::new("before");
+    let added = self::Authority::new("added");
     let directory = tempfile::tempdir().unwrap();
     let users = directory.path().join("ca.crt");
     let write = |pem: &str| {
@@ -141,7 +143,8 @@ fn added_ca_applies_to_next_connection() {
 fn peer_expires_with_earliest_unexpired_certificate() {
     let users = self::Authority::new("users");
     let ending = |year: i32| {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::default();
+        let key = KeyPair::generate().unwrap();
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
         params.signed_by(&key, &users.issuer).unwrap().der().clone()
     };
@@ -257,7 +260,8 @@ fn tls_1_2_can_be_disabled() {
         let config = rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS12]);
         let config = config.unwrap().with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth();
         let mut client = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
-        let (mut server, mut sent) = (rustls::ServerConnection::new(tls.config).unwrap(), Vec::new());
+        let mut server = rustls::ServerConnection::new(tls.config).unwrap();
+        let mut sent = Vec::new();
         client.write_tls(&mut sent).unwrap();
         server.read_tls(&mut sent.as_slice()).unwrap();
         server.process_new_packets().unwrap_err()

@@ -17,7 +17,8 @@ use crate::{
 fn index() -> Index {
     let mut index = Index::default();
     for (key, object) in roles::all().into_iter().chain(roles::of_controllers()) {
-        let (namespace, text) = (object["metadata"]["namespace"].as_str().unwrap_or_default(), object.to_string());
+        let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default();
+        let text = object.to_string();
         if key.kind.ends_with("Binding") {
             index.set_binding(namespace, meta::name(&object), Some(text.as_bytes()));
         } else {
@@ -59,7 +60,8 @@ fn controller_is_limited_to_its_own_roles() {
 /// Two servers of one cluster. Only the second has controllers.
 async fn servers() -> (Handle, Handle) {
     let options = testing::options();
-    let (kv, service_account_keys) = (Arc::clone(&options.kv), Arc::clone(&options.service_account_keys));
+    let kv = Arc::clone(&options.kv);
+    let service_account_keys = Arc::clone(&options.service_account_keys);
     let settings = Settings { has_controllers: true, ..Settings::default() };
     let first = testing::server_of(options).await;
     (first, testing::another(Options { kv, service_account_keys, settings, ..testing::options() }).await)

@@ -203,7 +203,8 @@ impl Reader<'_> {
     fn claim_rules(&mut self, at: &str, rules: &[ClaimRule]) -> (Vec<(String, String)>, Vec<Rule>) {
         self.unique(rules.iter().map(|rule| rule.claim.as_str()), |index| format!("{at}[{index}].claim"));
         self.unique(rules.iter().map(|rule| rule.expression.as_str()), |index| format!("{at}[{index}].expression"));
-        let (mut required, mut expressions) = (Vec::new(), Vec::new());
+        let mut required = Vec::new();
+        let mut expressions = Vec::new();
         for (index, rule) in rules.iter().enumerate() {
             let at = format!("{at}[{index}]");
             match (rule.claim.is_empty(), rule.expression.is_empty()) {

@@ -153,7 +153,8 @@ mod tests {
 
     #[tokio::test]
     async fn changed_file_replaces_issuers_and_invalid_file_is_ignored() {
-        let (signer, directory) = (Signer::new(), tempfile::tempdir().unwrap());
+        let signer = Signer::new();
+        let directory = tempfile::tempdir().unwrap();
         let (server, url, _) = start(&signer).await;
         let path = directory.path().join("authentication.yaml");
         let write = |issuers: serde_json::Value| {

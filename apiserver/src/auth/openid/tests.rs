@@ -57,7 +57,9 @@ pub async fn start(signer: &Signer) -> (Extension, String, Published) {
 /// The test issuer rotates its signing key; tokens signed with the new key must authenticate without a restart.
 #[tokio::test]
 async fn tokens_authenticate_before_and_after_key_rotation() {
-    let (first, second, stranger) = (Signer::new(), Signer::new(), Signer::new());
+    let first = Signer::new();
+    let second = Signer::new();
+    let stranger = Signer::new();
     let (server, url, published) = start(&first).await;
     let settings = Settings {
         issuer_url: url.clone(),

@@ -37,7 +37,8 @@ pub struct Metrics {
 
 impl Default for Metrics {
     fn default() -> Self {
-        let (signed, fetched) = (Family::default(), Family::default());
+        let signed = Family::default();
+        let fetched = Family::default();
         Self { seconds: histograms(|| Histogram::new(SECONDS)), signed, fetched, last: Gauge::default(), data: Gauge::default() }
     }
 }

@@ -115,7 +115,8 @@ mod tests {
             errors.iter().map(|error| format!("{} {:?}", error.field, error.type_)).collect::<Vec<_>>().join(", ")
         };
         let at = |name: &str, field: &str| format!("spec.resourceAttributes.{name}.requirements[0].{field}");
-        let (fields, labels) = ("fieldSelector", "labelSelector");
+        let fields = "fieldSelector";
+        let labels = "labelSelector";
         assert_eq!(error_of(fields, json!({"operator": "In", "values": ["b"]})), at(fields, "key Required"));
         assert_eq!(error_of(labels, json!({"key": "a", "operator": "In"})), at(labels, "values Required"));
         assert_eq!(error_of(fields, json!({"key": "a", "operator": "Exists", "values": ["b"]})), at(fields, "values Forbidden"));

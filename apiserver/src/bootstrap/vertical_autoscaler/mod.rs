@@ -42,7 +42,8 @@ pub async fn start(handle: &Handle, cancel: &CancellationToken) {
     let caches = &handle.server().storage.caches;
     let mut changes = caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
     tokio::spawn(cancel.clone().run_until_cancelled_owned(maintain_crds(handle.clone())));
-    let (owned_handle, owned_cancel) = (handle.clone(), cancel.clone());
+    let owned_handle = handle.clone();
+    let owned_cancel = cancel.clone();
     tokio::spawn(async move {
         let roles = roles::parse(ROLES.lines());
         join_all(roles.iter().map(|(key, role)| ensure_until_done(&owned_handle, key, role, &owned_cancel))).await;
@@ -64,7 +65,8 @@ fn crd_name(key: &ResourceKey) -> String {
 async fn maintain_crds(handle: Handle) {
     let Some(resource) = registry::of(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
     let storage = &handle.server().storage;
-    let (mut changes, mut backoff) = (storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]), RETRY);
+    let mut changes = storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
+    let mut backoff = RETRY;
     loop {
         let missing = CRDS.iter().filter(|(key, _)| storage.get_cached(resource, "", &crd_name(key)).is_err());
         let creations: Vec<_> = missing.map(|(_, manifest)| create(&handle, manifest)).collect();

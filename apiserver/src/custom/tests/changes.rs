@@ -55,7 +55,8 @@ async fn cached_objects_reflect_updated_crd_defaults() {
     let paths = [FOOS.to_owned(), FOOS.replace("v1", "v1beta1")];
     let all_are = async |spec: Value| {
         for path in paths.iter().chain(&paths) {
-            let (one, list) = (format!("{path}/a"), ask(&handle, Method::GET, path, Value::Null).await.1);
+            let one = format!("{path}/a");
+            let list = ask(&handle, Method::GET, path, Value::Null).await.1;
             let one = ask(&handle, Method::GET, &one, Value::Null).await.1;
             assert_eq!((&one["spec"], &list["items"][0]), (&spec, &one), "{path}");
             assert!(path.contains(&format!("{}/", one["apiVersion"].as_str().unwrap())), "{path}");
@@ -83,7 +84,8 @@ async fn conversion_is_cached_per_object_and_version() {
     for version in ["v1", "v1beta1"] {
         let resource = server.find("example.com", version, "foos").await.unwrap();
         let read = async || server.storage.get(resource, "default", "a").await.unwrap();
-        let (first, stored) = (read().await, server.storage.get_cached(resource, "default", "a").unwrap());
+        let first = read().await;
+        let stored = server.storage.get_cached(resource, "default", "a").unwrap();
         let known = stored.served(&resource.strategy.custom().unwrap()).unwrap();
         assert!(Arc::ptr_eq(&first, &known) && Arc::ptr_eq(&first, &read().await), "{version}");
         assert_eq!(Arc::ptr_eq(&first, &stored), version == "v1", "the storage version is served without copying the object");
@@ -141,7 +143,8 @@ async fn watchers_receive_delete_events_on_crd_deletion() {
 
 #[tokio::test]
 async fn crd_replaced_with_namespaced_scope_serves_namespaced_objects() {
-    let (handle, mut first) = (server().await, definition());
+    let handle = server().await;
+    let mut first = definition();
     first["spec"]["scope"] = json!("Cluster");
     assert_eq!(ask(&handle, Method::POST, DEFINITIONS, first).await.0, 201);
     until(&handle, |found| found.is_some_and(|found| kontiki_api::custom::definition::has_condition(found, "Established"))).await;

@@ -22,8 +22,10 @@ struct Webhook {
 
 impl Webhook {
     async fn start() -> Self {
-        let (calls, is_down) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, down) = (Arc::clone(&calls), Arc::clone(&is_down));
+        let calls = Arc::new(AtomicUsize::new(0));
+        let is_down = Arc::new(AtomicBool::new(false));
+        let count = Arc::clone(&calls);
+        let down = Arc::clone(&is_down);
         let answer = move |request: Request<Bytes>| {
             count.fetch_add(1, Ordering::SeqCst);
             let is_down = down.load(Ordering::SeqCst);
@@ -56,7 +58,8 @@ impl Webhook {
 }
 
 async fn with_foos(names: &[&str]) -> (Handle, Webhook) {
-    let (handle, webhook) = (established().await, Webhook::start().await);
+    let handle = established().await;
+    let webhook = Webhook::start().await;
     webhook.convert(&handle, &["v1"]).await;
     for name in names {
         let mut object = foo(json!({"size": 1}));
@@ -106,8 +109,10 @@ async fn watchers_share_one_webhook_call() {
         }
         String::from_utf8(lines).unwrap()
     };
-    let (mut one, mut other) = (watch().await, watch().await);
-    let (state, same) = (lines(&mut one, 2).await, lines(&mut other, 2).await);
+    let mut one = watch().await;
+    let mut other = watch().await;
+    let state = lines(&mut one, 2).await;
+    let same = lines(&mut other, 2).await;
     assert!(state == same && state.contains("\"name\":\"a\"") && state.contains("\"name\":\"b\""), "{state} {same}");
     assert_eq!(webhook.questions(), 1, "one webhook call converts the initial objects for both watchers");
     ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"spec": {"size": 2}})).await;

@@ -202,7 +202,8 @@ mod tests {
         ] {
             assert!(check(&object).unwrap_err().starts_with(expected), "{expected}");
         }
-        let (one, other) = (annotated("a.example", 1), annotated("a.example", 2));
+        let one = annotated("a.example", 1);
+        let other = annotated("a.example", 2);
         assert!(source_id(&one) != source_id(&other) && source_id(&one) == source_id(&one.clone()));
     }
 }

@@ -81,7 +81,8 @@ impl Service {
             let state = self.state.lock();
             let current = state.current.as_ref().ok_or("got unexpected nil transformer")?;
             if now > current.expires {
-                let (key, expires) = (hash(current.envelope.key_id.as_bytes()), current.expires);
+                let key = hash(current.envelope.key_id.as_bytes());
+                let expires = current.expires;
                 let words = format!("expired at {expires:.0} (current time is {now:.0})");
                 return Err(format!("encryptedDEKSource with keyID hash {key:?} {words}"));
             }
@@ -185,7 +186,8 @@ impl Service {
         };
         envelope::check(&envelope).map_err(&failed)?;
         if envelope.key_id != key_id {
-            let (named, used) = (hash(key_id.as_bytes()), hash(envelope.key_id.as_bytes()));
+            let named = hash(key_id.as_bytes());
+            let used = hash(envelope.key_id.as_bytes());
             return Err(failed(format!("statusKeyIDHash={named:?}, encryptKeyIDHash={used:?}")));
         }
         let key = Arc::new(key);
@@ -197,7 +199,8 @@ impl Service {
     /// Spawns a task that polls the plugin until `shutdown` or until the provider is dropped. Calls `wake` when failed
     /// decryptions should be retried.
     pub fn spawn_poller(self: &Arc<Self>, metrics: Metrics, wake: impl Fn() + Send + 'static, shutdown: CancellationToken) {
-        let (service, mut was_well) = (Arc::downgrade(self), self.problem().is_none());
+        let service = Arc::downgrade(self);
+        let mut was_well = self.problem().is_none();
         tokio::spawn(async move {
             loop {
                 tokio::select! {

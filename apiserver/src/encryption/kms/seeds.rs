@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn failed_seeds_are_retried_with_exponential_backoff() {
-        let (mut seeds, start) = (Seeds::default(), Instant::now());
+        let mut seeds = Seeds::default();
+        let start = Instant::now();
         let mut tried = Vec::new();
         for second in 0..200 {
             seeds.put(id(0), Err("no".to_owned()));

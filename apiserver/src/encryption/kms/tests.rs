@@ -40,7 +40,8 @@ impl KeyManagementService for Backwards {
     }
 
     async fn encrypt(&self, request: Request<EncryptRequest>) -> Result<Response<EncryptResponse>, Status> {
-        let (key_id, plaintext) = (self.0.lock().clone(), request.into_inner().plaintext);
+        let key_id = self.0.lock().clone();
+        let plaintext = request.into_inner().plaintext;
         let ciphertext = plaintext.iter().rev().copied().collect();
         let annotations = [("version.backwards.example".to_owned(), "1".into())].into();
         Ok(Response::new(EncryptResponse { ciphertext, key_id, annotations }))
@@ -58,7 +59,8 @@ impl KeyManagementService for Backwards {
 /// Starts the fake plugin. Cancelling the returned token stops it.
 fn plugin(socket: &Path, key: &Arc<Mutex<String>>) -> CancellationToken {
     let _ = std::fs::remove_file(socket);
-    let (stream, stop) = (UnixListenerStream::new(UnixListener::bind(socket).unwrap()), CancellationToken::new());
+    let stream = UnixListenerStream::new(UnixListener::bind(socket).unwrap());
+    let stop = CancellationToken::new();
     let service = KeyManagementServiceServer::new(Backwards(Arc::clone(key)));
     let stopped = stop.clone().cancelled_owned();
     tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming_shutdown(stream, stopped));
@@ -90,7 +92,8 @@ async fn servers_sharing_a_plugin_decrypt_each_others_values() {
     let directory = tempfile::tempdir().unwrap();
     let key = Arc::new(Mutex::new("one".to_owned()));
     let _plugin = plugin(&directory.path().join("socket"), &key);
-    let (one, other) = (start(directory.path()).await, start(directory.path()).await);
+    let one = start(directory.path()).await;
+    let other = start(directory.path()).await;
     assert_eq!(one.health(), Some(Ok(())));
     let stored = one.seal(secrets(), PLACE, PLAIN.into()).unwrap();
     assert!(stored.starts_with(b"k8s:enc:kms:v2:back:"), "{stored:?}");
@@ -115,7 +118,8 @@ async fn servers_sharing_a_plugin_decrypt_each_others_values() {
 #[tokio::test]
 async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
     let directory = tempfile::tempdir().unwrap();
-    let (socket, key) = (directory.path().join("socket"), Arc::new(Mutex::new("one".to_owned())));
+    let socket = directory.path().join("socket");
+    let key = Arc::new(Mutex::new("one".to_owned()));
     let running = plugin(&socket, &key);
     let service = Service::new(Address { name: "back".to_owned(), path: socket, timeout: Duration::from_secs(3) });
     let metrics = Metrics::new("a".to_owned());
@@ -145,7 +149,8 @@ async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
 #[tokio::test]
 async fn failed_decryption_is_retried_after_plugin_recovers() {
     let directory = tempfile::tempdir().unwrap();
-    let (socket, key) = (directory.path().join("socket"), Arc::new(Mutex::new("one".to_owned())));
+    let socket = directory.path().join("socket");
+    let key = Arc::new(Mutex::new("one".to_owned()));
     let running = plugin(&socket, &key);
     let stored = start(directory.path()).await.seal(secrets(), PLACE, PLAIN.into()).unwrap();
     running.cancel();
@@ -166,7 +171,8 @@ async fn failed_decryption_is_retried_after_plugin_recovers() {
 async fn server_serves_secret_encrypted_by_another_server() {
     let directory = tempfile::tempdir().unwrap();
     let _plugin = plugin(&directory.path().join("socket"), &Arc::new(Mutex::new("one".to_owned())));
-    let (encryption, other) = (start(directory.path()).await, start(directory.path()).await);
+    let encryption = start(directory.path()).await;
+    let other = start(directory.path()).await;
     let handle = testing::server_of(Options { encryption, ..testing::options() }).await;
     let secret = r#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s","namespace":"default"},"data":{"a":"dmFsdWU="}}"#;
     let value = other.seal(secrets(), PLACE, secret.into()).unwrap();

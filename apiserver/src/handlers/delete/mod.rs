@@ -30,7 +30,8 @@ use crate::{
 pub async fn one(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let options = Options::of(call)?;
-    let (namespace, name) = (call.info.namespace_of(resource), call.info.name.as_str());
+    let namespace = call.info.namespace_of(resource);
+    let name = call.info.name.as_str();
     let request = admission_request(call, resource, namespace, name, &options)?;
     let written = run(server, Some(&request), resource, namespace, name, &options).await?;
     match written {
@@ -172,7 +173,8 @@ async fn remove(
     name: &str,
     ended: Encoded,
 ) -> Result<Deleted, Status> {
-    let (key, uid) = (&resource.key, ended.uid());
+    let key = &resource.key;
+    let uid = ended.uid();
     let removal = server.storage.change(resource, namespace, name, |current| {
         if meta::uid(&current) != uid {
             return Err(Status::not_found(key.group, key.plural, name));

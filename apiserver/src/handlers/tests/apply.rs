@@ -185,7 +185,8 @@ async fn server_generated_job_labels_have_no_manager() {
 async fn oversized_last_applied_annotation_is_dropped() {
     const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
     let handle = testing::server().await;
-    let (mut before, mut config) = (config_map("a"), config_map("a"));
+    let mut before = config_map("a");
+    let mut config = config_map("a");
     before["metadata"]["annotations"] = json!({ ANNOTATION: config.to_string(), "other": "stays" });
     assert_eq!(post(&handle, MAPS, &before).await.code, StatusCode::CREATED);
     config["data"]["large"] = json!("x".repeat(300_000));

@@ -78,7 +78,8 @@ async fn update_cannot_set_deletion_timestamp() {
 
 #[tokio::test]
 async fn namespace_finalize_updates_both_finalizer_lists_but_not_status() {
-    let (handle, path) = (testing::server().await, "/api/v1/namespaces/n");
+    let handle = testing::server().await;
+    let path = "/api/v1/namespaces/n";
     let namespace = json!({"metadata": {"name": "n", "finalizers": ["example.com/wait"]}});
     assert_eq!(post(&handle, "/api/v1/namespaces", &namespace).await.code, StatusCode::CREATED);
     assert_eq!(delete(&handle, path).await.code, StatusCode::OK);
@@ -113,7 +114,8 @@ async fn dry_run_or_invalid_eviction_leaves_pod_unchanged() {
 
 #[tokio::test]
 async fn namespace_without_finalizers_is_removed_by_second_delete() {
-    let (handle, path) = (testing::server().await, "/api/v1/namespaces/n");
+    let handle = testing::server().await;
+    let path = "/api/v1/namespaces/n";
     let namespace = json!({"metadata": {"name": "n"}, "spec": {"finalizers": []}});
     assert_eq!(post(&handle, "/api/v1/namespaces", &namespace).await.code, StatusCode::CREATED);
     let finalized = testing::send(&handle, Method::PUT, &format!("{path}/finalize"), &[], namespace.to_string()).await;
@@ -136,7 +138,8 @@ async fn with_lasting_pod() -> (Handle, &'static str) {
 
 #[tokio::test]
 async fn repeated_eviction_keeps_disruption_target_transition_time() {
-    let ((handle, path), since) = (with_lasting_pod().await, "2020-01-01T00:00:00Z");
+    let (handle, path) = with_lasting_pod().await;
+    let since = "2020-01-01T00:00:00Z";
     let target = json!({"type": "DisruptionTarget", "status": "True", "lastTransitionTime": since});
     let marked = patch(&handle, &format!("{path}/status"), &json!({"status": {"conditions": [target]}})).await;
     assert_eq!(marked.code, StatusCode::OK, "{}", marked.json());

@@ -126,9 +126,11 @@ async fn large_responses_are_gzipped_if_accepted() {
 async fn partial_metadata_and_delete_events_match_in_json_and_protobuf() {
     use http_body_util::BodyExt;
     let handle = with_maps(&["a"]).await;
-    let (path, partial) = (format!("{MAPS}/a"), "as=PartialObjectMetadata;v=v1;g=meta.k8s.io");
+    let path = format!("{MAPS}/a");
+    let partial = "as=PartialObjectMetadata;v=v1;g=meta.k8s.io";
     let whole = get(&handle, &path).await.json();
-    let (json, binary) = (format!("application/json;{partial}"), format!("{};{partial}", protobuf::MEDIA_TYPE));
+    let json = format!("application/json;{partial}");
+    let binary = format!("{};{partial}", protobuf::MEDIA_TYPE);
     let ask = async |path: &str, accept: &str| testing::send(&handle, Method::GET, path, &[("accept", accept)], "").await;
     let alone = |object: &Value| kontiki_api::table::partial_object_metadata(object, "meta.k8s.io/v1");
     let encoded = |object: &Value| protobuf::encode::encode_any(object).unwrap();

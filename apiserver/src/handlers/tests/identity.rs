@@ -18,7 +18,8 @@ async fn token(handle: &Handle) -> String {
 
 #[tokio::test]
 async fn self_subject_review_returns_caller_and_ignores_submitted_status() {
-    let (handle, path) = (testing::server().await, "/apis/authentication.k8s.io/v1/selfsubjectreviews");
+    let handle = testing::server().await;
+    let path = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
     let mut ann = UserInfo::authenticated("ann", ["system:masters"]);
     ann.extra.insert("scopes".to_owned(), vec!["all".to_owned()]);
     let review = json!({"metadata": {}, "status": {"userInfo": {"username": "bob", "uid": "0"}}});
@@ -48,7 +49,8 @@ async fn oidc_discovery_publishes_the_token_signing_key() {
     let part = |index: usize| -> Value {
         serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(index).unwrap()).unwrap()).unwrap()
     };
-    let (head, claims) = (part(0), part(1));
+    let head = part(0);
+    let claims = part(1);
     let document = get(&handle, "/.well-known/openid-configuration").await.json();
     assert_eq!(document["issuer"], claims["iss"]);
     assert_eq!(document["id_token_signing_alg_values_supported"], json!([head["alg"]]));

@@ -50,7 +50,8 @@ async fn write_with_lost_response_is_reported_as_successful() {
 #[tokio::test]
 async fn create_with_lost_response_succeeds_despite_concurrent_writes() {
     let (kv, handle, other) = servers().await;
-    let (changer, path) = (other.clone(), format!("{MAPS}/a"));
+    let changer = other.clone();
+    let path = format!("{MAPS}/a");
     let labels = json!({"metadata": {"labels": {"l": "1"}}});
     kv.after("/registry/configmaps/default/a", async move {
         assert_eq!(patch(&changer, &path, "application/merge-patch+json", &labels).await.code, StatusCode::OK);
@@ -65,7 +66,8 @@ async fn create_with_lost_response_succeeds_despite_concurrent_writes() {
     );
 
     // A concurrently deleted object is not recreated.
-    let (deleter, path) = (other.clone(), format!("{MAPS}/b"));
+    let deleter = other.clone();
+    let path = format!("{MAPS}/b");
     kv.after("/registry/configmaps/default/b", async move {
         assert_eq!(delete(&deleter, &path).await.code, StatusCode::OK);
     });
@@ -89,7 +91,8 @@ async fn patch_with_lost_response_is_not_reapplied_after_concurrent_update() {
     let rule = json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]});
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"name": "a"}, "rules": [rule]});
     assert_eq!(post(&handle, roles, &role).await.code, StatusCode::CREATED);
-    let (changer, changed) = (other.clone(), path.clone());
+    let changer = other.clone();
+    let changed = path.clone();
     let labels = json!({"metadata": {"labels": {"l": "1"}}});
     kv.after("/registry/roles/default/a", async move {
         assert_eq!(patch(&changer, &changed, "application/merge-patch+json", &labels).await.code, StatusCode::OK);

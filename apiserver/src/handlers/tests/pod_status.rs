@@ -191,7 +191,8 @@ async fn webhooks_and_policies_for_pod_status_select_the_general_path() {
 
 #[tokio::test]
 async fn node_writes_only_the_status_of_its_own_pods() {
-    let (handle, running) = (testing::server().await, json!({"status": {"phase": "Running"}}));
+    let handle = testing::server().await;
+    let running = json!({"status": {"phase": "Running"}});
     let patch = async |patch: &Value| testing::call(&handle, &node(), Method::PATCH, STATUS, patch).await;
     store(&handle, &pod("other", false)).await;
     assert!(patch(&running).await.1["message"].as_str().unwrap().contains("spec.nodeName set to itself"));

@@ -119,7 +119,8 @@ async fn cluster_scoped_resources_are_not_served_under_a_namespace() {
 
 /// Returns each page's concatenated names and `remainingItemCount`.
 async fn pages(handle: &Handle, path: &str) -> Vec<(String, Option<i64>)> {
-    let (mut pages, mut token) = (Vec::new(), String::new());
+    let mut pages = Vec::new();
+    let mut token = String::new();
     loop {
         let page = get(handle, &format!("{path}&continue={token}")).await.json();
         pages.push((names(&page).concat(), page["metadata"]["remainingItemCount"].as_i64()));

@@ -84,7 +84,8 @@ async fn dual_stack_service_allocates_and_releases_one_ip_per_family() {
     let spec = json!({ "ipFamilyPolicy": "PreferDualStack", "ports": [{ "port": 80 }] });
     let both = post(&handle, SERVICES, &service("a", spec)).await.json();
     assert_eq!(both["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]), "{both}");
-    let (four, six) = (&both["spec"]["clusterIPs"][0], &both["spec"]["clusterIPs"][1]);
+    let four = &both["spec"]["clusterIPs"][0];
+    let six = &both["spec"]["clusterIPs"][1];
     assert_eq!(four, &both["spec"]["clusterIP"]);
     for (given, family) in [(four, "IPv4"), (six, "IPv6")] {
         let object = address(given).await.json();
@@ -131,7 +132,8 @@ async fn service_with_hundreds_of_node_ports_is_created_updated_and_deleted() {
     let handle = testing::server().await;
     let created = post(&handle, SERVICES, &with_ports("a", 200, Some(30_000))).await;
     assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
-    let (path, media) = (format!("{SERVICES}/a"), [("content-type", "application/merge-patch+json")]);
+    let path = format!("{SERVICES}/a");
+    let media = [("content-type", "application/merge-patch+json")];
     let grown = testing::send(&handle, Method::PATCH, &path, &media, with_ports("a", 400, Some(30_000)).to_string()).await;
     assert_eq!(grown.code, StatusCode::OK, "{}", grown.json());
     let refused = post(&handle, SERVICES, &with_ports("b", 200, Some(30_399))).await.json();
@@ -148,7 +150,8 @@ async fn service_with_hundreds_of_node_ports_is_created_updated_and_deleted() {
 #[tokio::test]
 async fn dry_run_reports_port_conflicts_and_allocates_nothing() {
     let handle = testing::server().await;
-    let (dry, new_service) = (format!("{SERVICES}?dryRun=All"), |name| service(name, node_port(Some(30_080))));
+    let dry = format!("{SERVICES}?dryRun=All");
+    let new_service = |name| service(name, node_port(Some(30_080)));
     assert_eq!(post(&handle, &dry, &new_service("a")).await.code, StatusCode::CREATED);
     assert_eq!(post(&handle, SERVICES, &new_service("a")).await.code, StatusCode::CREATED);
     let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: provided port is already allocated";

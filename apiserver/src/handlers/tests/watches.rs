@@ -129,7 +129,8 @@ async fn old_events_come_from_store_history_until_compacted() {
     }
     let mut watcher = watch(&handle, &format!("resourceVersion={then}"), "application/json").await;
     assert_eq!(watcher.event().await, event("ADDED", "b"));
-    let (mut last, mut first) = (then, None);
+    let mut last = then;
+    let mut first = None;
     for _ in 0..CHANGES {
         let next = watcher.next().await.unwrap();
         assert!(version(&next["object"]) > last);
@@ -306,9 +307,11 @@ async fn cache_applies_multi_object_revision_atomically() {
     use kontiki_proto::etcdserverpb as pb;
     const COUNT: usize = 1000;
     let handle = testing::server().await;
-    let (storage, prefix) = (&handle.server().storage, "/registry/configmaps/many/");
+    let storage = &handle.server().storage;
+    let prefix = "/registry/configmaps/many/";
     for name in (0..COUNT).map(|number| number.to_string()) {
-        let (key, value) = (format!("{prefix}{name}").into(), config_map(&name).to_string().into());
+        let key = format!("{prefix}{name}").into();
+        let value = config_map(&name).to_string().into();
         storage.kv.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
     }
     storage.catch_up().await.unwrap();
@@ -341,7 +344,8 @@ async fn watch_ends_at_timeout_despite_pending_events() {
 async fn corrupted_object_fails_reads_and_watches_with_500() {
     let handle = with_maps(&["a", "b"]).await;
     let then = version(&get(&handle, MAPS).await.json());
-    let (key, value) = ("/registry/configmaps/default/a".into(), "[]".into());
+    let key = "/registry/configmaps/default/a".into();
+    let value = "[]".into();
     let broken = kontiki_proto::etcdserverpb::PutRequest { key, value, ..Default::default() };
     handle.server().storage.kv.put(broken).await.unwrap();
     for (path, code) in [("/a", 500), ("", 500), ("/b", 200)] {
@@ -407,7 +411,8 @@ async fn routing_view_reports_only_changes_that_affect_routes() {
 
 #[tokio::test]
 async fn informer_in_the_process_receives_cached_objects_if_authorized() {
-    let (handle, handoff) = (with_maps(&["a"]).await, kontiki_api::object::Handoff::default());
+    let handle = with_maps(&["a"]).await;
+    let handoff = kontiki_api::object::Handoff::default();
     let request = |path: &str| Request::builder().uri(path).extension(handoff.clone()).body(Bytes::new()).unwrap();
     let denied = handle.call(UserInfo::anonymous(), request(MAPS)).await;
     assert!(denied.status() == StatusCode::FORBIDDEN && handoff.pop().is_none());

@@ -77,7 +77,8 @@ async fn dry_run_patch_returns_result_without_storing_it() {
         ("apply-patch+yaml", "a", "&fieldManager=m&force=true", applied("a"), 200),
         ("apply-patch+yaml", "b", "&fieldManager=m", applied("b"), 201),
     ] {
-        let (path, media) = (format!("{MAPS}/{name}?dryRun=All{more}"), format!("application/{media}"));
+        let path = format!("{MAPS}/{name}?dryRun=All{more}");
+        let media = format!("application/{media}");
         let answer = testing::send(&handle, Method::PATCH, &path, &[("content-type", media.as_str())], patch.to_string()).await;
         assert!(answer.code.as_u16() == code && answer.json()["data"]["k"] == "w", "{media}: {}", answer.json());
         assert_eq!(get(&handle, MAPS).await.json()["items"], before["items"], "{media}");
@@ -214,7 +215,8 @@ async fn concurrent_evictions_within_budget_all_succeed() {
     const PODS: usize = 60;
     let handle = testing::server().await;
     post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
-    let (pods, budgets) = ("/api/v1/namespaces/default/pods", "/apis/policy/v1/namespaces/default/poddisruptionbudgets");
+    let pods = "/api/v1/namespaces/default/pods";
+    let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
     let report = async |path: String, status: Value| {
         let merge = [("content-type", "application/merge-patch+json")];
         let answer = testing::send(&handle, Method::PATCH, &path, &merge, json!({ "status": status }).to_string()).await;
@@ -251,7 +253,8 @@ async fn pod_subresource_patch_with_wrong_uid_is_rejected() {
     let pod = post(&handle, "/api/v1/namespaces/default/pods", &pod).await.json();
     let patch = async |part: &str, uid: &Value| {
         let patch = json!({"metadata": {"uid": uid}, "status": {"phase": "Failed"}}).to_string();
-        let (media, path) = (("content-type", "application/strategic-merge-patch+json"), "/api/v1/namespaces/default/pods/a");
+        let media = ("content-type", "application/strategic-merge-patch+json");
+        let path = "/api/v1/namespaces/default/pods/a";
         testing::send(&handle, Method::PATCH, &format!("{path}/{part}"), &[media], patch).await.json()
     };
     for part in ["status", "ephemeralcontainers", "resize"] {
@@ -288,7 +291,8 @@ fn with_owner(name: &str, field: &str, value: &str) -> Value {
 
 #[tokio::test]
 async fn update_rejects_long_or_unprintable_managed_fields_names() {
-    let (handle, path) = (with_maps(&["a"]).await, format!("{MAPS}/a"));
+    let handle = with_maps(&["a"]).await;
+    let path = format!("{MAPS}/a");
     for (field, value, words) in [
         ("manager", "x".repeat(129), "Too long: may not be more than 128 bytes"),
         ("manager", "a\nb".to_owned(), "invalid character U+000A (at position 1)"),

@@ -66,7 +66,8 @@ impl Options {
 }
 
 fn start(info: &RequestInfo) -> Result<Start, Status> {
-    let (given, matched) = (info.parameter("resourceVersion"), info.parameter("resourceVersionMatch"));
+    let given = info.parameter("resourceVersion");
+    let matched = info.parameter("resourceVersionMatch");
     let sent = info.query.contains_key("sendInitialEvents");
     let mut errors = Vec::new();
     let mut forbid = |detail: &str| errors.push(FieldError::forbidden("resourceVersionMatch", detail));

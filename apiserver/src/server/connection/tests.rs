@@ -27,7 +27,8 @@ fn connect(handle: &Handle, client: Peer) -> DuplexStream {
 pub(super) fn connect_with(handle: &Handle, client: Peer, timeout: Duration) -> DuplexStream {
     let server = Server { grpc: Grpc::new(handle.clone()), handle: handle.clone(), component: None };
     let (near, far) = tokio::io::duplex(1 << 16);
-    let (calls, leaving) = (RequestExecutor::default(), CancellationToken::new());
+    let calls = RequestExecutor::default();
+    let leaving = CancellationToken::new();
     tokio::spawn(serve_http(
         near,
         Session { server, client, address: None, calls, leaving, is_withdrawn: Arc::default() },
@@ -101,7 +102,8 @@ async fn expired_client_certificate_is_rejected_and_connection_closed() {
 #[tokio::test]
 async fn idle_connections_are_closed_but_watches_stay_open() {
     let handle = testing::server().await;
-    let (mut silent, mut halting) = (connect(&handle, Peer::default()), connect(&handle, Peer::default()));
+    let mut silent = connect(&handle, Peer::default());
+    let mut halting = connect(&handle, Peer::default());
     halting.write_all(b"PRI * HT").await.unwrap();
     let stream = TokioIo::new(connect(&handle, admin()));
     let (mut asks, connection) = http2::handshake(TokioExecutor::new(), stream).await.unwrap();
@@ -140,7 +142,8 @@ async fn cors_allows_configured_origins_without_authenticating_them() {
     options.settings.origins = cors::Origins::matching(&[r"//shop\.example(:|$)".to_owned()]).unwrap();
     let server = testing::server_of(options).await;
     let ask = async |method: &str, origin: &str| {
-        let (mut far, mut answer) = (connect(&server, Peer::default()), String::new());
+        let mut far = connect(&server, Peer::default());
+        let mut answer = String::new();
         let request = format!("{method} /api/v1/secrets HTTP/1.1\r\nhost: a\r\norigin: {origin}\r\nconnection: close\r\n\r\n");
         far.write_all(request.as_bytes()).await.unwrap();
         tokio::time::timeout(DEADLINE, far.read_to_string(&mut answer)).await.unwrap().unwrap();

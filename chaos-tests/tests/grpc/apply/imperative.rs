@@ -158,7 +158,8 @@ pub fn contexts(host: &Host) -> Result<()> {
         let first = host.write("first", "\u{feff}contexts:\r\n- {name: a, context: {cluster: c, user: u}}\r\n")?;
         let second =
             host.write("second", "contexts: [{name: b, context: {cluster: c, user: u}}]\nusers: [{name: u, user: {token: t}}]")?;
-        let (paths, mut transcript) = (std::env::join_paths([first, second])?, String::new());
+        let paths = std::env::join_paths([first, second])?;
+        let mut transcript = String::new();
         for line in [
             "current-context",
             "use-context absent",

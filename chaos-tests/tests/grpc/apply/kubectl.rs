@@ -108,9 +108,11 @@ pub fn commands_match(host: &Host) -> Result<()> {
 
 /// Runs a command with both `kontiki` and kubectl. Their exit codes and standard output must be equal.
 pub fn same(host: &Host, line: &str) -> Result<Run> {
-    let (ours, theirs) = (kontiki(host, &format!("-n ours {line}"))?, kubectl(host, &format!("-n theirs {line}"))?);
+    let ours = kontiki(host, &format!("-n ours {line}"))?;
+    let theirs = kubectl(host, &format!("-n theirs {line}"))?;
     // kubectl 1.34 and later prints the namespace of a deleted object.
-    let (left, right) = (ours.stdout.replace(" from ours namespace", ""), theirs.stdout.replace(" from theirs namespace", ""));
+    let left = ours.stdout.replace(" from ours namespace", "");
+    let right = theirs.stdout.replace(" from theirs namespace", "");
     ensure!(ours.code == theirs.code && left == right, "{line}:\n{ours:#?}\n{theirs:#?}");
     Ok(ours)
 }
@@ -130,7 +132,8 @@ fn content(host: &Host, namespace: &str) -> Result<Value> {
 }
 
 fn same_content(host: &Host, namespace: &str) -> Result<()> {
-    let (ours, theirs) = (content(host, namespace)?, content(host, "theirs")?);
+    let ours = content(host, namespace)?;
+    let theirs = content(host, "theirs")?;
     ensure!(ours == theirs, "the objects in {namespace} differ:\n{ours}\n{theirs}");
     Ok(())
 }

@@ -22,7 +22,8 @@ use super::{kontiki, words};
 fn workload(kind: &str, name: &str, container: &Value) -> Value {
     let mut main = json!({"name": "main", "image": TINY, "command": ["sh", "-c", "sleep 1000"]});
     container.as_object().into_iter().flatten().for_each(|(field, value)| main[field] = value.clone());
-    let (labels, spec) = (json!({"app": name}), json!({"terminationGracePeriodSeconds": 0, "containers": [main]}));
+    let labels = json!({"app": name});
+    let spec = json!({"terminationGracePeriodSeconds": 0, "containers": [main]});
     let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": spec}});
     json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
 }
@@ -132,7 +133,8 @@ fn interrupt_when_stuck(host: &Host, changed: Value) -> Result<()> {
     let mut apply = Running::start(command.stdout(Stdio::null()).stderr(Stdio::piped()))?;
     let mut printed = String::new();
     for line in BufReader::new(apply.0.stderr.take().context("no stderr")?).lines() {
-        let (line, was_waiting) = (line?, !missing.is_empty());
+        let line = line?;
+        let was_waiting = !missing.is_empty();
         missing.retain(|(workload, cause)| !(line.starts_with(workload) && line.contains(cause)));
         if was_waiting && missing.is_empty() {
             kill(Pid::from_raw(apply.0.id().try_into()?), Signal::SIGINT)?;

@@ -36,7 +36,8 @@ fn map(name: &str, value: &str) -> Value {
 }
 
 fn watch_request(encoding: Encoding) -> pb::WatchRequest {
-    let (resource, label_selector) = (Some(resource(MAPS, NAMESPACE)), "test".to_owned());
+    let resource = Some(resource(MAPS, NAMESPACE));
+    let label_selector = "test".to_owned();
     pb::WatchRequest { resource, label_selector, send_initial_events: true, encoding: encoding.into(), ..Default::default() }
 }
 
@@ -60,7 +61,8 @@ async fn watches(server: &Server) -> Result<()> {
     }
     let events = serde_json::Deserializer::from_slice(&lines).into_iter::<Value>();
     for (index, (expected, kind)) in events.zip(["ADDED", "BOOKMARK", "ADDED", "MODIFIED", "DELETED"]).enumerate() {
-        let (expected, is_bookmark) = (expected?, kind == "BOOKMARK");
+        let expected = expected?;
+        let is_bookmark = kind == "BOOKMARK";
         let metadata = &expected["object"]["metadata"];
         for (encoding, stream) in &mut streams {
             let event = stream.message().await?.context("the watch has ended")?;
@@ -99,7 +101,8 @@ async fn watches(server: &Server) -> Result<()> {
 }
 
 async fn protobuf(server: &Server) -> Result<()> {
-    let (mut client, encoding) = (server.resources(), Encoding::Protobuf.into());
+    let mut client = server.resources();
+    let encoding = Encoding::Protobuf.into();
     let get = pb::GetRequest { resource: Some(resource(MAPS, NAMESPACE)), name: "a".into(), encoding, ..Default::default() };
     let stored = client.get(request("admin", get.clone())).await?.into_inner();
     ensure!(stored.protobuf == server.get(&format!("{PATH}/a"), PROTOBUF).await?);
@@ -154,7 +157,9 @@ async fn tables(server: &Server) -> Result<()> {
 
 async fn first_release(server: &Server) -> Result<()> {
     let mut client = released::resources_client::ResourcesClient::new(server.channel());
-    let (version, resource, namespace) = ("v1".into(), "configmaps".into(), NAMESPACE.into());
+    let version = "v1".into();
+    let resource = "configmaps".into();
+    let namespace = NAMESPACE.into();
     let resource = Some(released::Resource { group: String::new(), version, resource, namespace });
     let get = released::GetRequest { resource: resource.clone(), name: "a".into(), resource_version: String::new() };
     let stored = server.get(&format!("{PATH}/a"), "application/json").await?;

@@ -148,8 +148,11 @@ impl Run<'_> {
             let value = case.query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
             value.unwrap_or_default().replace("%3D", "=")
         };
-        let (resource, name, encoding) = (Some(self.resource(case)), case.name.to_owned(), self.encoding.into());
-        let (label_selector, field_selector) = (parameter("labelSelector"), parameter("fieldSelector"));
+        let resource = Some(self.resource(case));
+        let name = case.name.to_owned();
+        let encoding = self.encoding.into();
+        let label_selector = parameter("labelSelector");
+        let field_selector = parameter("fieldSelector");
         let options = Some(pb::WriteOptions {
             dry_run: parameter("dryRun") == "All",
             field_manager: parameter("fieldManager"),
@@ -162,7 +165,8 @@ impl Run<'_> {
             (Encoding::Value, patch) => (None, Patch::Value(patch)),
             _ => (Some(server::json_object(&case.body)), Patch::Json(case.body.to_string().into())),
         };
-        let (mut client, user) = (self.server.resources(), case.user);
+        let mut client = self.server.resources();
+        let user = case.user;
         let written = |response: tonic::Response<pb::WriteResponse>| Reply::Written(response.into_inner());
         let listed = |response: tonic::Response<pb::ListResponse>| {
             let (metadata, list, _) = response.into_parts();

@@ -25,9 +25,11 @@ pub fn layouts(host: &Host) -> Result<()> {
         let line = format!("describe {objects}");
         // Retry, because objects may change between the two commands until the cluster has settled.
         eventually(DEADLINE, &line, || {
-            let (theirs, ours) = (theirs(host, &line)?, ours(host, &line)?);
+            let theirs = theirs(host, &line)?;
+            let ours = ours(host, &line)?;
             ensure!((ours.code, theirs.code) == (Some(0), Some(0)), "{ours:?}\n{theirs:?}");
-            let (theirs, ours) = (without_ages(&theirs.stdout), without_ages(&ours.stdout));
+            let theirs = without_ages(&theirs.stdout);
+            let ours = without_ages(&ours.stdout);
             let shared = theirs.iter().filter(|line| ours.iter().any(|one| one.split_whitespace().eq(line.split_whitespace())));
             let matches = if is_reference { ours == theirs } else { shared.count() * 10 >= theirs.len() * 8 };
             let first = ours.iter().zip(&theirs).find(|(ours, theirs)| ours != theirs);

@@ -40,7 +40,8 @@ pub fn drain(host: &Host) -> Result<()> {
     fails(host, "cordon agent-1 absent", "nodes \"absent\" not found")?;
     for flags in ["--dry-run=client", "--dry-run=server --pod-selector app=rich"] {
         let line = format!("{ALL} {flags}");
-        let (ours, theirs) = (ours(host, &line)?, theirs(host, &line)?);
+        let ours = ours(host, &line)?;
+        let theirs = theirs(host, &line)?;
         let [ours_sorted, theirs_sorted] = [&ours, &theirs].map(|one| one.stdout.lines().collect::<BTreeSet<_>>());
         ensure!(ours.code == Some(0) && ours_sorted == theirs_sorted, "{line}\n{ours:?}\n{theirs:?}");
     }

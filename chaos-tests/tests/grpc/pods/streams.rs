@@ -100,7 +100,8 @@ pub fn node_logs(host: &Host) -> Result<()> {
         command.env("KUBECONFIG", public.path().join("kubeconfig")).env("KONTIKI_STATE", public.path().join("state"));
         outcome(command)
     };
-    let (pod, node) = (unprivileged("logs rich --tail 1")?, unprivileged("logs server-1")?);
+    let pod = unprivileged("logs rich --tail 1")?;
+    let node = unprivileged("logs server-1")?;
     ensure!(pod.stdout == "15\n" && pod.stderr.is_empty(), "{pod:?}");
     ensure!(node.code == Some(1) && node.stderr.contains("Permission denied"), "{node:?}");
     Ok(())
@@ -113,7 +114,8 @@ pub fn exec(host: &Host) -> Result<()> {
         same(host, line)?;
     }
     let failing = ["exec", "rich", "--", "sh", "-c", "echo out; echo error >&2; exit 42"];
-    let (failed, expected) = (outcome(host.command(&failing))?, outcome(host.kubectl()?.command(&failing))?);
+    let failed = outcome(host.command(&failing))?;
+    let expected = outcome(host.kubectl()?.command(&failing))?;
     ensure!(failed == expected && failed.code == Some(42), "{failed:?}, {expected:?}");
     fails(host, "exec rich ls", "Use exec [POD] -- [COMMAND] instead")?;
     fails(host, "exec rich -- /absent", "/absent")?;
@@ -162,8 +164,11 @@ pub fn port_forward(host: &Host) -> Result<()> {
     pod.prints("-> 7001\n")?;
     drop(connect("127.0.0.1", 7001)?);
     pod.prints("an error occurred forwarding 7001 -> 7001")?;
-    let (mut socket, data, mut echoed) = (connect("127.0.0.1", 7000)?, noise(3 << 20), Vec::new());
-    let (mut writer, sent) = (socket.try_clone()?, data.clone());
+    let mut socket = connect("127.0.0.1", 7000)?;
+    let data = noise(3 << 20);
+    let mut echoed = Vec::new();
+    let mut writer = socket.try_clone()?;
+    let sent = data.clone();
     std::thread::spawn(move || writer.write_all(&sent).and_then(|()| writer.shutdown(Shutdown::Write)));
     socket.read_to_end(&mut echoed)?;
     ensure!(echoed == data, "{} of {} bytes came back", echoed.len(), data.len());

@@ -39,7 +39,9 @@ impl Arguments {
         let manifests = self.input.read()?;
         ensure!(!manifests.is_empty(), "no objects passed to create");
         session.discovery().await?;
-        let (mut kinds, mut results, mut errors) = (Kinds::default(), InOrder::default(), Vec::new());
+        let mut kinds = Kinds::default();
+        let mut results = InOrder::default();
+        let mut errors = Vec::new();
         for stage in stages::plan(&manifests, &session.namespace) {
             let mut creations = Vec::new();
             for &index in &stage {

@@ -123,7 +123,8 @@ impl Arguments {
 
         warn_of_volumes(session, &objects).await;
         let mut terminating = Vec::new();
-        let (this, options) = (&self, &options);
+        let this = &self;
+        let options = &options;
         let deletions = objects.iter().map(|object| async move { (object, this.delete(session, object, options).await) });
         let mut deletions = stream::iter(deletions).buffered(CONCURRENCY);
         while let Some((object, result)) = deletions.next().await {

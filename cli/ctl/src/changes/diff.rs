@@ -57,7 +57,8 @@ impl Arguments {
         let mut writer = Writer::new(session, &self.method, options)?;
         let manifests = self.input.read()?;
         session.discovery().await?;
-        let (mut pairs, mut created) = (Vec::new(), Vec::new());
+        let mut pairs = Vec::new();
+        let mut created = Vec::new();
         for (manifest, entry) in manifests.iter().zip(writer.apply(&manifests.iter().collect::<Vec<_>>()).await) {
             let (live, merged) = match entry {
                 Entry::Done(done) => (done.before.map(|live| live.value).unwrap_or_default(), done.after.value),
@@ -77,7 +78,8 @@ impl Arguments {
         }
         pairs.retain(|pair| pair.live != pair.merged);
         for Pair { file_name, live, merged } in &pairs {
-            let (from, to) = (format!("LIVE/{file_name}"), format!("MERGED/{file_name}"));
+            let from = format!("LIVE/{file_name}");
+            let to = format!("MERGED/{file_name}");
             let lines = TextDiff::from_lines(live.as_str(), merged.as_str());
             match output::write(&format!("diff -u -N {from} {to}\n{}", lines.unified_diff().header(&from, &to))) {
                 Err(failure) if output::is_closed(&failure) => break,
@@ -88,9 +90,11 @@ impl Arguments {
     }
 
     fn pair(&self, mut live: Value, mut merged: Value) -> Pair {
-        let (api_version, kind) = (text(&merged["apiVersion"]), text(&merged["kind"]));
+        let api_version = text(&merged["apiVersion"]);
+        let kind = text(&merged["kind"]);
         let parts = [&api_version.replace('/', "."), kind, meta::namespace(&merged), meta::name(&merged)];
-        let (file_name, is_secret) = (parts.join("."), (api_version, kind) == ("v1", "Secret"));
+        let file_name = parts.join(".");
+        let is_secret = (api_version, kind) == ("v1", "Secret");
         if is_secret && !self.show_secrets {
             mask(&mut live, &mut merged);
         }
@@ -106,7 +110,8 @@ impl Arguments {
 
 /// Masks a Secret's values while showing which ones change. Also masks the last applied configuration, which contains them.
 fn mask(live: &mut Value, merged: &mut Value) {
-    let (before, after) = (live["data"].clone(), merged["data"].clone());
+    let before = live["data"].clone();
+    let after = merged["data"].clone();
     for (secret, other, changed) in [(live, after, "*** (before)"), (merged, before, "*** (after)")] {
         for (key, value) in secret.get_mut("data").and_then(Value::as_object_mut).into_iter().flatten() {
             *value = if other.get(key).is_some_and(|other| other != value) { changed } else { "***" }.into();
@@ -126,7 +131,8 @@ fn run_external(command: &str, pairs: &[Pair]) -> Result<ExitCode> {
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
         tempfile::Builder::new().prefix(prefix).permissions(private).tempdir().context("create a temporary directory")
     };
-    let (live, merged) = (directory("LIVE-")?, directory("MERGED-")?);
+    let live = directory("LIVE-")?;
+    let merged = directory("MERGED-")?;
     for pair in pairs {
         for (directory, text) in [(&live, &pair.live), (&merged, &pair.merged)] {
             fs::write(directory.path().join(pair.file_name.replace('/', "_")), text).context("write a temporary file")?;

@@ -174,7 +174,8 @@ impl Selection {
         );
         let manifests = read_matching(&self.files, self.selector.as_deref())?;
         session.discovery().await?;
-        let (mut targets, mut errors) = (Vec::new(), Vec::new());
+        let mut targets = Vec::new();
+        let mut errors = Vec::new();
         for manifest in manifests {
             match manifest.target(session).await {
                 Ok(target) => targets.push(target),

@@ -40,11 +40,13 @@ impl Kinds {
 
     /// The object to send for a manifest.
     pub async fn object(&mut self, session: &Session, manifest: &Manifest) -> Result<Object> {
-        let (api_version, kind) = (manifest.api_version(), manifest.kind());
+        let api_version = manifest.api_version();
+        let kind = manifest.kind();
         let discovery = self.refreshed.as_ref().unwrap_or(session.discovery().await?);
         let mut resource = discovery.for_kind(api_version, kind);
         if resource.is_none() && self.expected.remove(&(api_version.to_owned(), kind.to_owned())) {
-            let (deadline, mut delay) = (Instant::now() + ESTABLISH_TIMEOUT, POLL_INTERVAL);
+            let deadline = Instant::now() + ESTABLISH_TIMEOUT;
+            let mut delay = POLL_INTERVAL;
             while resource.is_none() && Instant::now() < deadline {
                 tokio::time::sleep(delay).await;
                 delay = (delay * 2).min(Duration::from_secs(1));

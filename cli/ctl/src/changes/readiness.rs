@@ -127,7 +127,8 @@ fn deployment(applied: &Value, live: &Value) -> State {
     if exceeded_deadline(live) && condition(live, "Progressing") != condition(applied, "Progressing") {
         return State::Failed("exceeded its progress deadline".to_owned());
     }
-    let (desired, updated) = (count(live, "spec.replicas"), count(live, "status.updatedReplicas"));
+    let desired = count(live, "spec.replicas");
+    let updated = count(live, "status.updatedReplicas");
     replicas(desired, Some((updated, desired)), count(live, "status.availableReplicas"), count(live, "status.replicas") - updated)
 }
 
@@ -236,7 +237,8 @@ mod tests {
         assert!(matches!(state(&exceeded("1"), Some(&exceeded("2"))), State::Failed(_)));
 
         let pod = |image: &str, id: &str| {
-            let (ready, container) = (json!({"type": "Ready", "status": "True"}), json!({"name": "c", "containerID": id}));
+            let ready = json!({"type": "Ready", "status": "True"});
+            let container = json!({"name": "c", "containerID": id});
             let status = json!({"phase": "Running", "conditions": [ready], "containerStatuses": [container]});
             workload("Pod", json!({"containers": [{"name": "c", "image": image}]}), status)
         };

@@ -104,7 +104,8 @@ impl Arguments {
         let mut body = json!({"spec": {"replicas": self.replicas}});
         if self.current_replicas.is_some() || self.resource_version.is_some() {
             let scale = read_scale(session, object).await?;
-            let (replicas, version) = (count(&scale, "spec.replicas"), meta::resource_version(&scale));
+            let replicas = count(&scale, "spec.replicas");
+            let version = meta::resource_version(&scale);
             let expected = self.current_replicas.map_or(replicas, i64::from);
             ensure!(expected == replicas, "Expected replicas to be {expected}, was {replicas}");
             let expected = self.resource_version.as_deref().unwrap_or(version);

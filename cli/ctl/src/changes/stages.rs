@@ -38,7 +38,8 @@ pub fn plan(manifests: &[Manifest], default_namespace: &str) -> Vec<Vec<usize>> 
     let mut earliest = [0; TIERS];
     let mut seen = HashSet::new();
     for (index, manifest) in manifests.iter().enumerate() {
-        let (name, namespace) = (meta::name(&manifest.value), meta::namespace(&manifest.value));
+        let name = meta::name(&manifest.value);
+        let namespace = meta::namespace(&manifest.value);
         let namespace = if namespace.is_empty() { default_namespace } else { namespace };
         let is_repeated = !name.is_empty() && !seen.insert((manifest.kind(), namespace, name));
         let (stage, dependent_tiers) = match tier(manifest.kind()).filter(|_| !is_repeated) {

@@ -118,7 +118,8 @@ fn group<'a>(list: &'a Value, merge_key: &str) -> HashMap<&'a Value, Vec<&'a Val
 
 fn diff_keyed_lists(list: Versions<'_>, field: &Field, merge_key: &str, patch: &mut Map<String, Value>) {
     let [original, modified, current] = [list.original, list.modified, list.current].map(|list| group(list, merge_key));
-    let (schema, retain_keys) = (nested_type(&field.shape), has_strategy(Some(field), "retainKeys"));
+    let schema = nested_type(&field.shape);
+    let retain_keys = has_strategy(Some(field), "retainKeys");
     let mut changes = Vec::new();
     let mut occurrences = HashMap::<_, usize>::new();
     for item in items(list.modified) {
@@ -162,7 +163,8 @@ fn diff_scalar_lists(list: Versions<'_>, name: &str, patch: &mut Map<String, Val
         let right: HashSet<&Value> = items(right).iter().collect();
         items(left).iter().filter(|item| !right.contains(item)).cloned().collect()
     };
-    let (added, dropped) = (difference(list.modified, list.current), difference(list.original, list.modified));
+    let added = difference(list.modified, list.current);
+    let dropped = difference(list.original, list.modified);
     if !items(list.modified).is_empty() && (!dropped.is_empty() || list.modified != list.current) {
         patch.insert(format!("$setElementOrder/{name}"), list.modified.clone());
     }
@@ -224,7 +226,8 @@ mod tests {
     #[test]
     fn a_custom_resource_gets_a_merge_patch() {
         let object = |spec: Value| json!({"apiVersion": "apps.example.com/v1", "kind": "Deployment", "spec": spec});
-        let (original, modified) = (object(json!({"a": 1, "list": [1]})), object(json!({"b": 2, "list": [2]})));
+        let original = object(json!({"a": 1, "list": [1]}));
+        let modified = object(json!({"b": 2, "list": [2]}));
         let found = patch(&original, &modified, &object(json!({"a": 1, "b": 2, "c": 3, "list": [1]})));
         assert_eq!(found, Patch { type_: PatchType::MergePatch, body: json!({"spec": {"a": null, "list": [2]}}) });
         assert!(patch(&modified, &modified, &modified).is_empty());

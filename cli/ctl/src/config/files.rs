@@ -82,7 +82,8 @@ pub fn change(path: &Path, edit: impl FnOnce(&mut Vec<Value>, &mut String)) -> R
     ensure!(metadata.is_file(), "{} is not a regular file", path.display());
     let _lock = Lock::take(path, LOCK_DEADLINE)?;
     let mut content = read(&file)?;
-    let (mut contexts, mut current) = (items(&content["contexts"]).to_vec(), text(&content[CURRENT]).to_owned());
+    let mut contexts = items(&content["contexts"]).to_vec();
+    let mut current = text(&content[CURRENT]).to_owned();
     edit(&mut contexts, &mut current);
     content["contexts"] = contexts.into();
     content[CURRENT] = current.into();

@@ -80,7 +80,8 @@ pub fn resources(document: &mut Document, level: usize, resources: &Value) {
 }
 
 fn state(document: &mut Document, label: &str, state: &Value) {
-    let (running, terminated) = (&state["running"], &state["terminated"]);
+    let running = &state["running"];
+    let terminated = &state["terminated"];
     if running.is_object() {
         document.field(2, label, "Running");
         document.field(3, "Started", document.date(&running["startedAt"]));
@@ -101,11 +102,14 @@ fn state(document: &mut Document, label: &str, state: &Value) {
 }
 
 fn probe(probe: &Value) -> String {
-    let (http, tcp, grpc) = (&probe["httpGet"], &probe["tcpSocket"], &probe["grpc"]);
+    let http = &probe["httpGet"];
+    let tcp = &probe["tcpSocket"];
+    let grpc = &probe["grpc"];
     let action = if probe["exec"].is_object() {
         format!("exec [{}]", joined(&probe["exec"]["command"], " "))
     } else if http.is_object() {
-        let (scheme, path) = (show(&http["scheme"]).to_lowercase(), show(&http["path"]));
+        let scheme = show(&http["scheme"]).to_lowercase();
+        let path = show(&http["path"]);
         let slash = if path.is_empty() || path.starts_with('/') { "" } else { "/" };
         format!("http-get {scheme}://{}:{}{slash}{path}", show(&http["host"]), show(&http["port"]))
     } else if tcp.is_object() {
@@ -138,8 +142,11 @@ fn environment(document: &mut Document, container: &Value, pod: Option<&Value>) 
     }
     document.line(2, "Environment:");
     for variable in variables {
-        let (name, from) = (show(&variable["name"]), &variable["valueFrom"]);
-        let (secret, config_map, reference) = (&from["secretKeyRef"], &from["configMapKeyRef"], &from["fieldRef"]);
+        let name = show(&variable["name"]);
+        let from = &variable["valueFrom"];
+        let secret = &from["secretKeyRef"];
+        let config_map = &from["configMapKeyRef"];
+        let reference = &from["fieldRef"];
         if secret.is_object() || config_map.is_object() {
             let (source, kind) = if secret.is_object() { (secret, "in secret") } else { (config_map, "of config map") };
             let text = format!("<set to the key '{}' {kind} '{}'>", show(&source["key"]), show(&source["name"]));

@@ -57,7 +57,8 @@ impl Arguments {
     /// Describes every object that can be read, then reports the errors.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         let targets = self.targets(session).await?;
-        let (mut objects, mut errors) = (Vec::new(), Vec::new());
+        let mut objects = Vec::new();
+        let mut errors = Vec::new();
         for target in &targets {
             match fetch(session, target, targets.len() == 1 && self.objects.len() == 2).await {
                 Ok(found) => objects.extend(found),

@@ -16,7 +16,9 @@ use super::{
 use crate::object::items;
 
 pub fn describe(document: &mut Document, node: &Value, related: &Related) {
-    let (meta, spec, status) = (&node["metadata"], &node["spec"], &node["status"]);
+    let meta = &node["metadata"];
+    let spec = &node["spec"];
+    let status = &node["status"];
     document.value(0, "Name", &meta["name"]);
     let roles = entries(&meta["labels"]).filter_map(|(key, value)| match key.as_str() {
         "kubernetes.io/role" => value.as_str(),
@@ -122,7 +124,9 @@ fn allocation(document: &mut Document, status: &Value, pods: &[Value]) {
     document.field(0, "Non-terminated Pods", format!("({} in total)", pods.len()));
     document.header(1, &["Namespace", "Name", "", "CPU Requests", "CPU Limits", "Memory Requests", "Memory Limits", "Age"]);
     for pod in pods {
-        let (meta, requests, limits) = (&pod["metadata"], Totals::of([pod], "requests"), Totals::of([pod], "limits"));
+        let meta = &pod["metadata"];
+        let requests = Totals::of([pod], "requests");
+        let limits = Totals::of([pod], "limits");
         let cells = [
             show(&meta["namespace"]),
             show(&meta["name"]),
@@ -138,7 +142,8 @@ fn allocation(document: &mut Document, status: &Value, pods: &[Value]) {
     document.line(0, "Allocated resources:");
     document.line(1, "(Total limits may be over 100 percent, i.e., overcommitted.)");
     document.header(1, &["Resource", "Requests", "Limits"]);
-    let (requests, limits) = (Totals::of(pods, "requests"), Totals::of(pods, "limits"));
+    let requests = Totals::of(pods, "requests");
+    let limits = Totals::of(pods, "limits");
     let standard = ["cpu", "memory", "ephemeral-storage"];
     let others = entries(allocatable).map(|(name, _)| name.as_str()).filter(|name| !standard.contains(name) && *name != "pods");
     let (huge_pages, extended): (Vec<_>, Vec<_>) = others.partition(|name| name.starts_with("hugepages-"));

@@ -10,7 +10,9 @@ use super::{
 use crate::object::items;
 
 pub fn describe(document: &mut Document, pod: &Value) {
-    let (meta, spec, status) = (&pod["metadata"], &pod["spec"], &pod["status"]);
+    let meta = &pod["metadata"];
+    let spec = &pod["spec"];
+    let status = &pod["status"];
     metadata::identity(document, pod);
     document.optional(0, "Priority", &spec["priority"]);
     document.optional(0, "Priority Class Name", &spec["priorityClassName"]);
@@ -63,7 +65,8 @@ pub fn describe(document: &mut Document, pod: &Value) {
 
 /// Adds the `Pod Template` section.
 pub fn template(document: &mut Document, template: &Value) {
-    let (meta, spec) = (&template["metadata"], &template["spec"]);
+    let meta = &template["metadata"];
+    let spec = &template["spec"];
     document.line(0, "Pod Template:");
     document.list(1, "Labels", metadata::pairs(&meta["labels"]));
     if entries(&meta["annotations"]).next().is_some() {

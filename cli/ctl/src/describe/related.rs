@@ -32,7 +32,8 @@ pub struct Related {
 impl Related {
     /// Fetches the related objects needed to describe the object's kind.
     pub async fn read(session: &Session, object: &Object, show_events: bool) -> Result<Self> {
-        let (name, namespace) = (object.name(), object.namespace());
+        let name = object.name();
+        let namespace = object.namespace();
         let selector = || LabelSelector::from_value(&object.value["spec"]["selector"]).to_string();
         let mut related = Self::default();
         let mut has_events = show_events;

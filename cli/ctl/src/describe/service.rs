@@ -54,7 +54,8 @@ fn endpoints(slices: &[Value], port_name: &str) -> String {
     for slice in slices {
         let Some(port) = items(&slice["ports"]).iter().find(|port| show(&port["name"]) == port_name) else { continue };
         for endpoint in items(&slice["endpoints"]).iter().filter(|endpoint| endpoint["conditions"]["ready"] != false) {
-            let (address, port) = (show(&endpoint["addresses"][0]), show(&port["port"]));
+            let address = show(&endpoint["addresses"][0]);
+            let port = show(&port["port"]);
             found.push(if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") });
         }
     }

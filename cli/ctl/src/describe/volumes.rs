@@ -104,7 +104,8 @@ fn nested_fields(document: &mut Document, kind: &str, source: &Value) {
 
 /// Describes a PersistentVolumeClaim and lists the pods that use it.
 pub fn claim(document: &mut Document, claim: &Value, related: &Related) {
-    let (meta, spec) = (&claim["metadata"], &claim["spec"]);
+    let meta = &claim["metadata"];
+    let spec = &claim["spec"];
     metadata::identity(document, claim);
     document.field(0, "StorageClass", storage_class(claim));
     match &meta["deletionTimestamp"] {
@@ -133,7 +134,8 @@ pub fn storage_class(claim: &Value) -> String {
 fn storage(document: &mut Document, level: usize, claim: &Value) {
     const MODES: [(&str, &str); 4] =
         [("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
-    let (spec, status) = (&claim["spec"], &claim["status"]);
+    let spec = &claim["spec"];
+    let status = &claim["status"];
     let modes = MODES.iter().filter(|(name, _)| items(&status["accessModes"]).iter().any(|mode| mode == name));
     document.value(level, "Capacity", &status["capacity"]["storage"]);
     document.field(level, "Access Modes", modes.map(|(_, short)| *short).collect::<Vec<_>>().join(","));

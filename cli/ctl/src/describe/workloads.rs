@@ -15,7 +15,8 @@ const INDEXES_WIDTH: usize = 50;
 
 /// Describes a Deployment and lists its ReplicaSets.
 pub fn deployment(document: &mut Document, deployment: &Value, related: &Related) {
-    let (spec, status) = (&deployment["spec"], &deployment["status"]);
+    let spec = &deployment["spec"];
+    let status = &deployment["status"];
     metadata::identity(document, deployment);
     document.optional_date(0, "CreationTimestamp", &deployment["metadata"]["creationTimestamp"]);
     metadata::labels_and_annotations(document, deployment);
@@ -43,7 +44,9 @@ pub fn deployment(document: &mut Document, deployment: &Value, related: &Related
     let wanted = without_hash(&spec["template"]);
     let new = old.iter().position(|set| without_hash(&set["spec"]["template"]) == wanted).map(|index| old.remove(index));
     let text = |set: &Value| {
-        let (name, created, desired) = (&set["metadata"]["name"], &set["status"]["replicas"], &set["spec"]["replicas"]);
+        let name = &set["metadata"]["name"];
+        let created = &set["status"]["replicas"];
+        let desired = &set["spec"]["replicas"];
         format!("{} ({}/{} replicas created)", show(name), count(created), count(desired))
     };
     document.field(0, "OldReplicaSets", or_none(old.into_iter().map(text).collect::<Vec<_>>().join(", ")));
@@ -59,7 +62,8 @@ fn without_hash(template: &Value) -> Value {
 }
 
 pub fn replica_set(document: &mut Document, set: &Value, related: &Related) {
-    let (spec, status) = (&set["spec"], &set["status"]);
+    let spec = &set["spec"];
+    let status = &set["status"];
     metadata::identity(document, set);
     document.field(0, "Selector", metadata::selector(&spec["selector"]));
     metadata::labels_and_annotations(document, set);
@@ -117,7 +121,8 @@ pub fn daemon_set(document: &mut Document, set: &Value, related: &Related) {
 }
 
 pub fn job(document: &mut Document, job: &Value) {
-    let (spec, status) = (&job["spec"], &job["status"]);
+    let spec = &job["spec"];
+    let status = &job["status"];
     metadata::identity(document, job);
     document.field(0, "Selector", metadata::selector(&spec["selector"]));
     metadata::labels_and_annotations(document, job);
@@ -148,7 +153,8 @@ pub fn job(document: &mut Document, job: &Value) {
 }
 
 pub fn cron_job(document: &mut Document, cron_job: &Value) {
-    let (spec, status) = (&cron_job["spec"], &cron_job["status"]);
+    let spec = &cron_job["spec"];
+    let status = &cron_job["status"];
     metadata::identity(document, cron_job);
     metadata::labels_and_annotations(document, cron_job);
     document.value(0, "Schedule", &spec["schedule"]);

@@ -158,7 +158,8 @@ impl Get<'_> {
 
     /// Prints tables, merging consecutive targets of the same resource. Returns the errors of the targets that could not be read.
     async fn print_tables(&self, targets: &[Target]) -> Result<Vec<anyhow::Error>> {
-        let (mut tables, mut errors) = (Vec::<(&Target, api::Table)>::new(), Vec::new());
+        let mut tables = Vec::<(&Target, api::Table)>::new();
+        let mut errors = Vec::new();
         let mut results = stream::iter(targets).map(async |target| (target, self.table(target).await)).buffered(CONCURRENT_READS);
         while let Some((target, result)) = results.next().await {
             match (result, tables.last_mut()) {
@@ -167,7 +168,8 @@ impl Get<'_> {
                 (Err(error), _) => errors.push(error),
             }
         }
-        let (show_kind, mut has_printed) = (tables.len() > 1, false);
+        let show_kind = tables.len() > 1;
+        let mut has_printed = false;
         let mut is_namespaced = false;
         for (target, mut table) in tables {
             // As in kubectl, a cluster-scoped resource that follows a namespaced one gets an empty namespace column.
@@ -206,7 +208,8 @@ impl Get<'_> {
             None if self.arguments.all_namespaces || self.arguments.layout.needs_labels() => "Metadata",
             None => "None",
         };
-        let (mut token, mut rows) = (String::new(), Vec::new());
+        let mut token = String::new();
+        let mut rows = Vec::new();
         loop {
             let request = api::TableRequest {
                 list: Some(api::ListRequest { r#continue: token, ..target.list_request() }),

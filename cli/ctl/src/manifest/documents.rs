@@ -34,7 +34,10 @@ impl Text {
     /// The documents between `---` lines. Concatenated JSON objects are separate documents.
     pub fn documents(&self) -> Vec<Document<'_>> {
         let mut documents = Vec::new();
-        let (mut start, mut end, mut first_line, mut line_number) = (0, 0, 1, 1);
+        let mut start = 0;
+        let mut end = 0;
+        let mut first_line = 1;
+        let mut line_number = 1;
         for line in self.text.split_inclusive(['\n', '\r']) {
             let line_start = end;
             end += line.len();

@@ -79,7 +79,8 @@ impl Arguments {
         for node in &nodes {
             self.selection.cordon_one(session, node, true).await?;
         }
-        let (mut pending, mut all_errors) = (Vec::new(), Vec::new());
+        let mut pending = Vec::new();
+        let mut all_errors = Vec::new();
         for node in &nodes {
             let errors = self.drain(session, node).await.unwrap_or_else(|error| vec![format!("{error:#}")]);
             let summary = match &errors[..] {
@@ -133,7 +134,9 @@ impl Arguments {
 
     /// Evicts a pod and waits until it is gone, within `--timeout`.
     async fn remove(&self, session: &Session, pod: &Object) -> Result<()> {
-        let (name, namespace, dry_run) = (pod.name(), pod.namespace(), self.selection.dry_run.mode);
+        let name = pod.name();
+        let namespace = pod.namespace();
+        let dry_run = self.selection.dry_run.mode;
         let (doing, done) = if self.disable_eviction { ("deleting", "deleted") } else { ("evicting", "evicted") };
         let announce = || output::line(format_args!("{doing} pod {namespace}/{name}{}", dry_run.suffix()));
         if dry_run == DryRun::Client {
@@ -177,11 +180,12 @@ impl Arguments {
     }
 
     async fn evict(&self, session: &Session, pod: &Object) -> Result<()> {
-        let (grace_period_seconds, dry_run) =
-            (Some(self.grace_period).filter(|seconds| *seconds >= 0), self.selection.dry_run.mode == DryRun::Server);
+        let grace_period_seconds = Some(self.grace_period).filter(|seconds| *seconds >= 0);
+        let dry_run = self.selection.dry_run.mode == DryRun::Server;
         let response = if self.disable_eviction {
             let options = DeleteOptions { dry_run, grace_period_seconds, uid: pod.uid().into(), ..DeleteOptions::default() };
-            let (resource, name) = (pod.address(), pod.name().into());
+            let resource = pod.address();
+            let name = pod.name().into();
             session.client.delete(DeleteRequest { resource, name, options: Some(options), ..DeleteRequest::default() }).await?
         } else {
             let eviction = json!({
@@ -194,7 +198,8 @@ impl Arguments {
                     "preconditions": { "uid": pod.uid() },
                 },
             });
-            let (resource, object) = (pod.resource.subresource(pod.namespace(), "eviction"), object::encode(&eviction));
+            let resource = pod.resource.subresource(pod.namespace(), "eviction");
+            let object = object::encode(&eviction);
             session.client.create(CreateRequest { resource, object, ..CreateRequest::default() }).await?
         };
         output::warnings(&response.warnings);

@@ -55,7 +55,8 @@ impl Policy {
     /// Plans the drain of `pods`. `missing` has the namespace and name of each owning DaemonSet that does not exist.
     pub fn plan(&self, pods: &[&Value], missing: &BTreeSet<(&str, &str)>, now: Timestamp) -> Plan {
         let mut evict = Vec::new();
-        let (mut warnings, mut errors) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut warnings = BTreeMap::<_, Vec<_>>::new();
+        let mut errors = BTreeMap::<_, Vec<_>>::new();
         for (index, pod) in pods.iter().enumerate() {
             let name = format!("{}/{}", text(&pod["metadata"]["namespace"]), text(&pod["metadata"]["name"]));
             let verdict = self.verdict(pod, missing, now);
@@ -122,7 +123,9 @@ mod tests {
     }
 
     fn plan(policy: &Policy) -> Plan {
-        let (mut scratch, mut done, mut mirror) = (pod("scratch", Some("ReplicaSet")), pod("done", None), pod("static", None));
+        let mut scratch = pod("scratch", Some("ReplicaSet"));
+        let mut done = pod("done", None);
+        let mut mirror = pod("static", None);
         let mut stuck = pod("stuck", Some("ReplicaSet"));
         scratch["spec"] = json!({ "volumes": [{ "emptyDir": {} }] });
         done["status"] = json!({ "phase": "Succeeded" });

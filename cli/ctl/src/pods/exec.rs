@@ -81,7 +81,8 @@ impl Arguments {
             notes.push("Unable to use a TTY - --tty needs --stdin".into());
         }
         notes.into_iter().filter(|_| !self.quiet).for_each(output::note);
-        let (namespace, pod) = (pod.namespace().into(), pod.name().into());
+        let namespace = pod.namespace().into();
+        let pod = pod.name().into();
         let start = ExecStart { namespace, pod, container, command: self.command, stdin: self.stdin, tty };
 
         let code = if tty {
@@ -107,18 +108,21 @@ impl Arguments {
 /// Runs the session until the command has exited. The terminal is restored when the future completes or is dropped.
 /// Without a command, it attaches to the container's main process.
 pub async fn execute(session: &Session, start: ExecStart) -> Result<i32> {
-    let (stdin, tty) = (start.stdin, start.tty);
+    let stdin = start.stdin;
+    let tty = start.tty;
     let resized = tty.then(|| signal(SignalKind::window_change())).transpose().context("handle SIGWINCH")?;
     let (sender, receiver) = mpsc::channel(QUEUE);
     if let Some(size) = terminal::size().filter(|_| tty) {
         sender.send(ExecRequest { message: Some(Input::Resize(size)) }).await?;
     }
-    let (client, input) = (&session.client, ReceiverStream::new(receiver));
+    let client = &session.client;
+    let input = ReceiverStream::new(receiver);
     let mut responses =
         if start.command.is_empty() { client.attach(start, input).await? } else { client.exec(start, input).await? };
     let _raw_mode = tty.then(RawMode::enter).transpose()?;
     let receive = async {
-        let (mut stdout, mut stderr) = (if tty { Sink::interactive() } else { Sink::stdout() }, Sink::stderr());
+        let mut stdout = if tty { Sink::interactive() } else { Sink::stdout() };
+        let mut stderr = Sink::stderr();
         while let Some(response) = responses.try_next().await? {
             match response.message {
                 Some(Output::Stdout(chunk)) => stdout.write(chunk).await?,

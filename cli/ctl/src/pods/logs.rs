@@ -107,7 +107,8 @@ impl Arguments {
                 requests.push(self.request(&pod, &name));
             }
         }
-        let (count, limit) = (requests.len(), usize::from(options.max_log_requests.unwrap_or(FOLLOWED_MAX)));
+        let count = requests.len();
+        let limit = usize::from(options.max_log_requests.unwrap_or(FOLLOWED_MAX));
         ensure!(
             !self.follow || count <= limit,
             "you are attempting to follow {count} log streams, but maximum allowed concurrency is {limit}, \

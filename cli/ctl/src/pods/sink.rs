@@ -68,7 +68,8 @@ struct Filter {
 impl Filter {
     fn push(&mut self, chunk: &[u8], is_last: bool) -> String {
         let input = [&std::mem::take(&mut self.pending)[..], chunk].concat();
-        let (mut kept, mut rest) = (Vec::with_capacity(input.len()), &input[..]);
+        let mut kept = Vec::with_capacity(input.len());
+        let mut rest = &input[..];
         while let Some((&first, tail)) = rest.split_first() {
             match droppable(rest) {
                 None if !is_last => break,

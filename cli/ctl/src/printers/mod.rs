@@ -154,7 +154,8 @@ fn remove_managed_fields(object: &mut Value) {
 }
 
 fn name_line(object: &Value) -> String {
-    let (kind, name) = (text(&object["kind"]).to_lowercase(), output::escape_cell(text(&object["metadata"]["name"])));
+    let kind = text(&object["kind"]).to_lowercase();
+    let name = output::escape_cell(text(&object["metadata"]["name"]));
     match text(&object["apiVersion"]).split_once('/') {
         Some((group, _)) => format!("{kind}.{group}/{name}\n"),
         None => format!("{kind}/{name}\n"),

@@ -84,7 +84,8 @@ mod tests {
 
     #[tokio::test]
     async fn server_becomes_unready_before_the_shutdown_delay_ends() {
-        let (signal, leaving) = (CancellationToken::new(), CancellationToken::new());
+        let signal = CancellationToken::new();
+        let leaving = CancellationToken::new();
         let end = delayed_shutdown(signal.clone(), leaving.clone(), Duration::from_hours(1));
         signal.cancel();
         leaving.cancelled().await;

@@ -106,10 +106,12 @@ impl Reader<'_> {
         if members.is_empty() {
             self.add_error("--etcd-servers must be specified");
         }
-        let (ca, identity) = (self.file("etcd-cafile"), self.pair("etcd-certfile", "etcd-keyfile"));
+        let ca = self.file("etcd-cafile");
+        let identity = self.pair("etcd-certfile", "etcd-keyfile");
         let store_files = ClientFiles { ca, identity, ..ClientFiles::default() };
         self.check_versions();
-        let (audit, front_proxy) = (self.audit(), self.front_proxy());
+        let audit = self.audit();
+        let front_proxy = self.front_proxy();
         let choices = self.server_settings();
         let encryption = self.encryption();
         let kubelet_client = self.pair("kubelet-client-certificate", "kubelet-client-key");
@@ -357,8 +359,8 @@ impl Reader<'_> {
     fn limits(&mut self) -> Option<general::Arguments> {
         let settings = self.settings;
         let mut count = |flag: &str| self.value(u32::try_from(settings.number(flag)), flag);
-        let (not_ready, unreachable) =
-            (count("default-not-ready-toleration-seconds"), count("default-unreachable-toleration-seconds"));
+        let not_ready = count("default-not-ready-toleration-seconds");
+        let unreachable = count("default-unreachable-toleration-seconds");
         let watch = count("min-request-timeout");
         let ports = self.value(NodePorts::parse(settings.text("service-node-port-range")), "service-node-port-range");
         let chance = self.value(settings.text("goaway-chance").parse(), "goaway-chance");

@@ -98,7 +98,8 @@ async fn create(cluster: &Cluster, on: Option<&str>) -> Result<()> {
 }
 
 async fn list(cluster: &Cluster) -> Result<()> {
-    let (mut backups, mut errors) = (Vec::new(), Vec::new());
+    let mut backups = Vec::new();
+    let mut errors = Vec::new();
     for listing in cluster.backups().await? {
         match listing.result {
             Ok(stored) => backups.extend(stored.into_iter().map(|stored| (listing.location.clone(), stored))),

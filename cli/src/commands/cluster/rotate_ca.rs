@@ -19,7 +19,8 @@ pub async fn run(cluster: &Cluster, confirm: bool, timeout: Duration) -> Result<
     for kept in &rotation.kept {
         output::line(format_args!("not replaced, because it is your own: {}", printable(kept)))?;
     }
-    let (mut id, mut printed) = (rotation.id.clone(), Vec::<String>::new());
+    let mut id = rotation.id.clone();
+    let mut printed = Vec::<String>::new();
     let print = |rotation: &CaRotation, unchanged_for: Duration| -> Result<()> {
         if rotation.id != id {
             output::line("the servers have changed, so the rotation starts over with fresh keys")?;

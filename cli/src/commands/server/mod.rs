@@ -46,7 +46,8 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
         );
     }
     check_controller_flags(arguments, flags)?;
-    let (runtime, join) = (super::server_runtime()?, arguments.join.read()?);
+    let runtime = super::server_runtime()?;
+    let join = arguments.join.read()?;
     if arguments.cluster_reset.is_some() {
         let revision = runtime.block_on(cluster::server::reset(cluster_options(arguments, flags, join)?))?;
         output::line(format_args!("This server is now the cluster's only member, at revision {revision}."))?;

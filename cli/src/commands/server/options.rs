@@ -60,7 +60,8 @@ pub fn validate(arguments: &Arguments) -> Result<()> {
 pub fn server(arguments: &Arguments, identity: Identity, flags: BTreeMap<String, String>) -> Result<server::Options> {
     let Identity { name, address, settings: cluster, credentials, mut store } = identity;
     arguments.store.apply(&mut store)?;
-    let (advertise, issuer) = (SocketAddr::new(address, cluster.api_port), issuer(&cluster));
+    let advertise = SocketAddr::new(address, cluster.api_port);
+    let issuer = issuer(&cluster);
     let names = arguments.requestheader_allowed_names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
     let headers = user_headers(arguments)?;
     let api_server = api_server::Options {
@@ -111,7 +112,8 @@ fn user_headers(arguments: &Arguments) -> Result<UserHeaders> {
 fn audit(arguments: &Arguments) -> Result<Option<Audit>> {
     let webhook = arguments.webhooks.audit().map_err(anyhow::Error::msg)?;
     let log_file = arguments.audit_log_path.clone().map(|path| audit::FileSettings::new(path.0));
-    let (has_backend, is_hardened) = (log_file.is_some() || webhook.is_some(), arguments.profile == Some(Profile::Hardened));
+    let has_backend = log_file.is_some() || webhook.is_some();
+    let is_hardened = arguments.profile == Some(Profile::Hardened);
     let policy = match &arguments.audit_policy_file {
         Some(path) if has_backend || is_hardened => AuditPolicy::File(path.clone()),
         Some(_) => bail!("--audit-policy-file requires --audit-log-path or --audit-webhook-config-file"),
@@ -161,8 +163,8 @@ pub fn explicit_identity(arguments: &Arguments) -> Result<Identity> {
     let pair = |certificate: &Option<PathBuf>, key: &Option<PathBuf>| certificate.clone().zip(key.clone());
     let name = arguments.name.clone().unwrap_or_default();
     let address = arguments.advertise_address.context("--advertise-address is required")?;
-    let (client, peer) =
-        (SocketAddr::new(address, arguments.store_client_port), SocketAddr::new(address, arguments.store_peer_port));
+    let client = SocketAddr::new(address, arguments.store_client_port);
+    let peer = SocketAddr::new(address, arguments.store_peer_port);
     let mut store = StoreOptions::new(&name, path(&arguments.data_dir), client, peer);
     store.advertise_client_urls = vec![format!("https://{client}")];
     for member in flags.initial_cluster.as_deref().unwrap_or_default().split(',') {

@@ -9,7 +9,8 @@ use crate::flags::Settings;
 
 /// Returns `None` if the flags do not configure discovery.
 pub fn from_settings(settings: &Settings) -> Result<Option<Discovery>, String> {
-    let (token, endpoints) = (settings.text("discovery-token").to_owned(), settings.list("discovery-endpoints"));
+    let token = settings.text("discovery-token").to_owned();
+    let endpoints = settings.list("discovery-endpoints");
     if token.is_empty() && endpoints.is_empty() {
         return Ok(None);
     }

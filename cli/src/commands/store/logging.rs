@@ -109,7 +109,10 @@ where
 
 fn line(level: &str, time: &str, caller: &str, fields: Fields) -> String {
     let text = |value: &str| Value::String(value.to_owned()).to_string();
-    let (level, time, caller, message) = (text(level), text(time), text(caller), text(&fields.message));
+    let level = text(level);
+    let time = text(time);
+    let caller = text(caller);
+    let message = text(&fields.message);
     let mut line = format!("{{\"level\":{level},\"ts\":{time},\"caller\":{caller},\"msg\":{message}");
     for (name, value) in &fields.rest {
         // Writing to a `String` cannot fail.

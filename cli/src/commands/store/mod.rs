@@ -60,8 +60,8 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
         Err(errors) => return Ok(refuse(&errors)),
     };
     if settings.is_on("version") {
-        let (system, machine) =
-            (std::env::consts::OS, std::env::consts::ARCH.replace("x86_64", "amd64").replace("aarch64", "arm64"));
+        let system = std::env::consts::OS;
+        let machine = std::env::consts::ARCH.replace("x86_64", "amd64").replace("aarch64", "arm64");
         output::line(format_args!("etcd Version: {}", kontiki_store::ETCD_VERSION))?;
         output::line(format_args!("Git SHA: kontiki-{}", env!("CARGO_PKG_VERSION")))?;
         output::line("Go Version: none, this is Kontiki's store in Rust")?;
@@ -207,7 +207,8 @@ mod tests {
             let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
             settings(&flags, &BTreeMap::new()).is_ok()
         };
-        let (listen, advertise) = ("--listen-client-urls=http://10.0.0.1:2379", "--advertise-client-urls=http://10.0.0.1:2379");
+        let listen = "--listen-client-urls=http://10.0.0.1:2379";
+        let advertise = "--advertise-client-urls=http://10.0.0.1:2379";
         assert!(given(&[]) && given(&[listen, advertise]) && !given(&[listen]));
     }
 

@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn similar_events_are_aggregated() {
-        let (mut correlator, began) = (Correlator::default(), Instant::now());
+        let mut correlator = Correlator::default();
+        let began = Instant::now();
         let mut tell = |number: u32, after| {
             let correlated =
                 correlator.correlate(&occurrence("o", format!("made {number}")), Timestamp::UNIX_EPOCH, began + after);
@@ -170,7 +171,8 @@ mod tests {
 
     #[test]
     fn repeated_events_are_rate_limited_per_object() {
-        let (mut correlator, began) = (Correlator::default(), Instant::now());
+        let mut correlator = Correlator::default();
+        let began = Instant::now();
         let mut count = |object, after| {
             let again = occurrence(object, "again".into());
             correlator.correlate(&again, Timestamp::UNIX_EPOCH, began + after).map(|correlated| correlated.count)

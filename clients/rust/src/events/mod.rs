@@ -116,7 +116,8 @@ impl Recorder {
         message: impl Into<String>,
         annotations: BTreeMap<String, String>,
     ) {
-        let (reason, message) = (reason.to_owned(), message.into());
+        let reason = reason.to_owned();
+        let message = message.into();
         let component = Arc::clone(&self.component);
         let occurrence = Occurrence { component, object: object.clone(), type_, reason, message, annotations };
         if self.sender.try_send((occurrence, Timestamp::now())).is_err() {

@@ -162,7 +162,8 @@ impl Sink {
         let regarding = &pending.happening.regarding;
         let namespace = if regarding.namespace.is_empty() { "default" } else { &regarding.namespace };
         if let Some(series) = series(pending) {
-            let (name, patch) = (name(&regarding.name, pending.first), json!({ "series": series }));
+            let name = name(&regarding.name, pending.first);
+            let patch = json!({ "series": series });
             match self.client.patch::<()>(EVENTS_V1, namespace, &name, None, Patch::Strategic(patch)).await {
                 // The Event has expired or was never sent, so create it.
                 Err(error) if error.is_not_found() => {}
@@ -216,7 +217,9 @@ mod tests {
 
     fn occurrence(name: &str, note: &str) -> Arc<SeriesEvent> {
         let regarding = ObjectReference { name: name.to_owned(), ..ObjectReference::default() };
-        let (type_, reason, action) = (EventType::Warning, "FailedScheduling", "Scheduling");
+        let type_ = EventType::Warning;
+        let reason = "FailedScheduling";
+        let action = "Scheduling";
         Arc::new(SeriesEvent { by: "test".into(), regarding, related: None, type_, reason, action, note: note.to_owned() })
     }
 

@@ -59,7 +59,8 @@ impl fmt::Debug for Client {
 impl Client {
     /// Validates the settings. The first call connects.
     pub fn new(config: Config) -> Result<Self, Error> {
-        let (headers, failover) = (Headers::new(&config)?, Failover::new(&config)?);
+        let headers = Headers::new(&config)?;
+        let failover = Failover::new(&config)?;
         let timeout = config.timeout.min(TIMEOUT_MAX);
         Ok(Self { shared: Arc::new(Shared { config, headers, failover, discovery: Once::new() }), timeout })
     }
@@ -171,7 +172,8 @@ impl Client {
         Q: Message + 'static,
         R: Message + Default + 'static,
     {
-        let (client, request) = (self.clone(), Request::from_parts(metadata, Extensions::new(), input));
+        let client = self.clone();
+        let request = Request::from_parts(metadata, Extensions::new(), input);
         Box::pin(async move {
             let mut grpc = grpc(connection.clone());
             let response = grpc.streaming(request, PathAndQuery::from_static(path), FittingCodec::<Q, R>::default()).await?;

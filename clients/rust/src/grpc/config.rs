@@ -131,7 +131,8 @@ impl Config {
             let path = Path::new(SERVICE_ACCOUNT).join(name);
             std::fs::read_to_string(&path).map_err(|error| Error::Configuration(format!("{}: {error}", path.display())))
         };
-        let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+        let host = variable("KUBERNETES_SERVICE_HOST")?;
+        let port = variable("KUBERNETES_SERVICE_PORT")?;
         Ok(Self {
             servers: vec![super::connection::url(&host, &port)],
             // The Service fails over by itself.

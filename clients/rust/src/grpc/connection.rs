@@ -137,14 +137,17 @@ impl tower::Service<Request<Body>> for Connection {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (response, endpoint) = (self.sender.try_send_request(request), Arc::clone(&self.endpoint));
+        let response = self.sender.try_send_request(request);
+        let endpoint = Arc::clone(&self.endpoint);
         Box::pin(async move {
             match response.await {
                 Ok(response) if is_grpc(&response) => Ok(response),
                 Ok(response) => Err(http_error(response, &endpoint.url).await),
                 Err(mut failure) => {
-                    let (was_sent, error) = (failure.take_message().is_none(), failure.into_error());
-                    let (server, message) = (endpoint.url.clone(), root_cause(&error));
+                    let was_sent = failure.take_message().is_none();
+                    let error = failure.into_error();
+                    let server = endpoint.url.clone();
+                    let message = root_cause(&error);
                     Err(if was_sent && !is_refused(&error) {
                         Error::Disconnected { server, message }
                     } else {

@@ -81,7 +81,9 @@ impl Failover {
         let open = |endpoint: Endpoint| async move {
             (self.configured.contains(&endpoint), Connection::open(endpoint, &self.tls).await)
         };
-        let (mut waiting, mut attempts, mut failure) = (endpoints.into_iter(), FuturesUnordered::new(), None);
+        let mut waiting = endpoints.into_iter();
+        let mut attempts = FuturesUnordered::new();
+        let mut failure = None;
         loop {
             attempts.extend(waiting.next().map(open));
             match tokio::time::timeout(CONNECT_STAGGER, attempts.next()).await {

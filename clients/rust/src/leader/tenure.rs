@@ -73,7 +73,8 @@ pub struct FencedTransport {
 impl Transport for FencedTransport {
     async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
         if !self.tenure.lasts().await {
-            let (method, path) = (request.method().to_string(), request.uri().path().to_owned());
+            let method = request.method().to_string();
+            let path = request.uri().path().to_owned();
             return Err(Error::Transport { method, path, message: "not sent: the Lease is lost".to_owned() });
         }
         self.transport.send(request).await

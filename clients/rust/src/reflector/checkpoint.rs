@@ -42,7 +42,8 @@ impl<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static> Reflec
     ) -> Self {
         let (mut reflector, Prepared { client, options, cache, synced, .. }) =
             Self::prepare(client, key, options, |_| Vec::new());
-        let (listed, is_dirty) = (watch::Sender::new(false), watch::Sender::new(true));
+        let listed = watch::Sender::new(false);
+        let is_dirty = watch::Sender::new(true);
         reflector.listed = listed.subscribe();
         let saver = Arc::new(Saver { reflector: reflector.clone(), file, is_dirty: is_dirty.clone() });
         let on_change = Box::new(move |change: &Change<T>| {
@@ -145,7 +146,8 @@ impl<T: Serialize> Saver<T> {
         let record =
             |(key, entry): (&Arc<ObjectKey>, &Entry<T>)| (key.namespace.clone(), key.name.clone(), Arc::clone(&entry.object));
         let objects: Objects<T> = self.reflector.cache.read().objects.iter().map(record).collect();
-        let (encoded, encoding) = (serde_json::to_vec(&objects), start.elapsed());
+        let encoded = serde_json::to_vec(&objects);
+        let encoding = start.elapsed();
         if let Err(error) = encoded.map_err(io::Error::from).and_then(|bytes| replace(&self.file, &bytes)) {
             tracing::warn!(path = %self.file.display(), %error, "cannot save a checkpoint");
             // A stale checkpoint would undo newer changes at the next start.

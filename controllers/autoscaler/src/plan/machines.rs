@@ -33,7 +33,8 @@ fn is_unregistered(machine: &Machine) -> bool {
 
 impl Pass<'_> {
     pub(super) fn apply_result(&mut self, result: &CallResult, state: &mut State) {
-        let (group, now) = (&result.group, self.input.now);
+        let group = &result.group;
+        let now = self.input.now;
         let Some(state) = state.groups.get_mut(group) else { return };
         let is_subject = |machine: &Machine| result.machines.contains(&machine.id);
         if result.is_creation {
@@ -194,9 +195,11 @@ impl Pass<'_> {
     }
 
     fn advance_drain(&mut self, machine: &mut Machine, node: Option<&Arc<Node>>) {
-        let (now, settings) = (self.input.now, self.planner.settings);
+        let now = self.input.now;
+        let settings = self.planner.settings;
         let Phase::Draining { tainted, was_cordoned, reason } = &mut machine.phase else { return };
-        let (was_cordoned, reason) = (*was_cordoned, *reason);
+        let was_cordoned = *was_cordoned;
+        let reason = *reason;
         let Some(node) = node else { return machine.enter(deleting(reason), now) };
         let name = &node.metadata.name;
         let pods = self.pods_by_node.get(name.as_str()).into_iter().flatten().copied();

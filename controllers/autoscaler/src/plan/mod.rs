@@ -140,7 +140,8 @@ impl Planner {
 
 impl Pass<'_> {
     fn run(&mut self, cluster: &mut Cluster, state: &mut State) -> Statistics {
-        let (input, now) = (self.input, self.input.now);
+        let input = self.input;
+        let now = self.input.now;
         input.results.iter().for_each(|result| self.apply_result(result, state));
         // Skip if listing the groups failed: a machine that has already joined could be treated as missing.
         if let Ok(groups) = input.groups {

@@ -42,7 +42,8 @@ impl Pass<'_> {
             |machine: &&Machine| matches!(machine.phase, Phase::Draining { reason, .. } if reason != RemovalReason::Empty);
         // Failing deletions do not count towards `REMOVALS_MAX`, so that they cannot block other removals.
         let is_active = |machine: &&&Machine| !matches!(&machine.phase, Phase::Deleting { backoff, .. } if backoff.failures > 0);
-        let (mut removals, mut is_evicting) = (leaving.iter().filter(is_active).count(), leaving.iter().any(evicts));
+        let mut removals = leaving.iter().filter(is_active).count();
+        let mut is_evicting = leaving.iter().any(evicts);
         for name in leaving.iter().filter_map(|machine| machine.node.as_ref()) {
             // Ignore placement failures: unschedulable pods become pending and trigger a scale-up.
             drop(move_pods(simulation, name));
@@ -56,7 +57,8 @@ impl Pass<'_> {
         let mut spare: HashMap<&str, usize> = HashMap::new();
         let previous = std::mem::take(&mut self.planner.unneeded);
         for Candidate { group, node, utilization } in candidates {
-            let (name, uid) = (&node.metadata.name, &node.metadata.uid);
+            let name = &node.metadata.name;
+            let uid = &node.metadata.uid;
             let state = state.groups.entry(group.name.clone()).or_default();
             let spare = spare.entry(&group.name).or_insert_with(|| spare_nodes(group, state));
             let at_minimum = (*spare == 0).then(|| format!("group {} is at its minimum size", group.name));
@@ -139,7 +141,8 @@ fn utilization<'p>(node: &Node, pods: impl Iterator<Item = &'p Arc<Pod>>, settin
     match all.others.iter().find(|(resource, _)| resource.ends_with("/gpu")) {
         Some((resource, gpus)) => (fraction(requested.other(resource), *gpus), settings.gpu_utilization_threshold),
         None => {
-            let (cpu, memory) = (fraction(requested.milli_cpu, all.milli_cpu), fraction(requested.memory, all.memory));
+            let cpu = fraction(requested.milli_cpu, all.milli_cpu);
+            let memory = fraction(requested.memory, all.memory);
             (cpu.max(memory), settings.utilization_threshold)
         }
     }

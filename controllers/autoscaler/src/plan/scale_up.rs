@@ -91,9 +91,11 @@ impl Pass<'_> {
         simulation: &mut Simulation<'_>,
         state: &mut State,
     ) -> bool {
-        let (start, mut left) = (simulation.checkpoint(), candidates.to_vec());
-        let (mut pods, mut chosen, mut estimates) =
-            (placement::place_pending(simulation, all), Vec::new(), Vec::<Estimate>::new());
+        let start = simulation.checkpoint();
+        let mut left = candidates.to_vec();
+        let mut pods = placement::place_pending(simulation, all);
+        let mut chosen = Vec::new();
+        let mut estimates = Vec::<Estimate>::new();
         while !pods.is_empty() {
             estimates.clear();
             for (_, template, capacity) in &left {
@@ -126,7 +128,8 @@ impl Pass<'_> {
         for (index, nodes, placed) in chosen {
             let group = candidates[index].0;
             let state = state.groups.entry(group.name.clone()).or_default();
-            let (name, size) = (&group.name, state.size());
+            let name = &group.name;
+            let size = state.size();
             let message = format!("pod triggered scale-up: [{{{name} {size}->{} (max: {})}}]", size + nodes, group.max_size);
             for pod in &placed {
                 self.explain("Pod", &pod.metadata, "TriggeredScaleUp", message.clone());
@@ -160,7 +163,8 @@ impl Pass<'_> {
         capacity: Result<usize, &'static str>,
         pods: &[Arc<Pod>],
     ) -> Estimate {
-        let (mut estimate, mut added) = (Estimate::default(), Vec::new());
+        let mut estimate = Estimate::default();
+        let mut added = Vec::new();
         for pod in pods {
             if estimate.reasons.contains_key(&pod.shape) {
                 estimate.remaining.push(Arc::clone(pod));
@@ -193,7 +197,8 @@ impl Pass<'_> {
         }
         let unused = |requested: i64, allocatable: i64| 1.0 - requested as f64 / allocatable.max(1) as f64;
         for info in added.iter().filter_map(|name| simulation.cluster().node(name)) {
-            let (requested, all) = (&info.requested, &info.node.status.allocatable.amounts);
+            let requested = &info.requested;
+            let all = &info.node.status.allocatable.amounts;
             estimate.waste +=
                 (unused(requested.milli_cpu, all.milli_cpu) + unused(requested.memory, all.memory)) / added.len() as f64;
         }
@@ -206,7 +211,9 @@ impl Pass<'_> {
         if ids.is_empty() {
             return;
         }
-        let (now, size, is_named) = (self.input.now, state.size(), group.target_size.is_none());
+        let now = self.input.now;
+        let size = state.size();
+        let is_named = group.target_size.is_none();
         for id in &ids {
             let phase = Phase::Starting { is_requested: true };
             state.machines.push(Machine { id: id.clone(), node: is_named.then(|| id.clone()), since: now, phase });

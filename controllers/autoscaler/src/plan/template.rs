@@ -102,7 +102,8 @@ impl Pass<'_> {
 
     /// Adds a node like `template`, and returns its name.
     pub(super) fn add_node(&self, simulation: &mut Simulation<'_>, template: &Node) -> String {
-        let (mut node, name) = (template.clone(), format!("{SIMULATED}{:06}", simulation.cluster().len()));
+        let mut node = template.clone();
+        let name = format!("{SIMULATED}{:06}", simulation.cluster().len());
         node.metadata.name.clone_from(&name);
         node.metadata.labels.insert(HOSTNAME.to_owned(), name.clone());
         simulation.add_node(node);

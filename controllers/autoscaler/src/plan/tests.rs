@@ -95,7 +95,8 @@ impl World {
     }
 
     fn finish(&mut self, id: &str, is_creation: bool, error: Option<&str>) {
-        let (group, machines) = (self.groups[0].name.clone(), vec![id.to_owned()]);
+        let group = self.groups[0].name.clone();
+        let machines = vec![id.to_owned()];
         self.running.remove(id);
         self.results.push(CallResult { group, machines, is_creation, error: error.map(str::to_owned) });
     }
@@ -128,7 +129,8 @@ impl World {
                 |pods: &[Arc<Pod>]| pods.iter().map(|pod| format!("{} {}", pod.metadata.uid, pod.spec.node_name)).collect();
             cluster.nodes().map(|(_, info)| (info.name().to_owned(), pods(&info.pods))).collect::<Vec<(_, BTreeSet<_>)>>()
         };
-        let (before, results) = (contents(&cluster), std::mem::take(&mut self.results));
+        let before = contents(&cluster);
+        let results = std::mem::take(&mut self.results);
         let input = Input {
             groups: Ok(&self.groups),
             are_groups_outdated: !results.is_empty(),

@@ -106,7 +106,8 @@ impl Drop for KillOnDrop {
 async fn run(mut command: Command, secret: Option<&str>) -> Result<()> {
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0).spawn()?;
     let mut guard = KillOnDrop(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
-    let (mut stderr, output) = (child.stderr.take().context("no error output")?, Arc::new(Mutex::new(Vec::new())));
+    let mut stderr = child.stderr.take().context("no error output")?;
+    let output = Arc::new(Mutex::new(Vec::new()));
     let tail = Arc::clone(&output);
     let reader = tokio::spawn(async move {
         let mut chunk = vec![0; OUTPUT_MAX];

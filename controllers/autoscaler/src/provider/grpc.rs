@@ -211,7 +211,8 @@ impl Provider for GrpcProvider {
         optional_reply("Refresh", connection.refresh(pb::Empty {}).await)?;
         let listed = reply("NodeGroups", connection.node_groups(pb::Empty {}).await)?.node_groups;
         let members = members(&connection, self.nodes().await?).await?;
-        let (mut groups, mut seen) = (Vec::new(), HashSet::new());
+        let mut groups = Vec::new();
+        let mut seen = HashSet::new();
         for group in &listed {
             ensure!(!group.id.is_empty() && seen.insert(&group.id), "NodeGroups: the ID {:?} is empty or repeated", group.id);
             let nodes = members.get(&group.id).map_or(&[][..], Vec::as_slice);
@@ -229,7 +230,8 @@ impl Provider for GrpcProvider {
 
     async fn delete(&self, group: &Group, removal: &Removal) -> Result<()> {
         let _resizing = self.resizing.lock().await;
-        let (mut connection, id) = (self.connect().await?, &group.name);
+        let mut connection = self.connect().await?;
+        let id = &group.name;
         optional_reply("Refresh", connection.refresh(pb::Empty {}).await)?;
         let nodes = self.nodes().await?;
         let members = members(&connection, nodes.clone()).await?.remove(id).unwrap_or_default();

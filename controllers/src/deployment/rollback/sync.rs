@@ -96,7 +96,8 @@ async fn roll_back(
         labels.remove(HASH);
     }
     // A concurrent edit makes the `test` operation fail, so it is never overwritten.
-    let (client, meta) = (context.client(), &deployment.metadata);
+    let client = context.client();
+    let meta = &deployment.metadata;
     let patch = json!([
         { "op": "test", "path": "/metadata/resourceVersion", "value": meta.resource_version },
         { "op": "replace", "path": "/spec/template", "value": template },

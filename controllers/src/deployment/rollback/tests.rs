@@ -78,7 +78,8 @@ fn a_revision_is_good_only_after_the_stabilization_time() {
     let mark = |set: &Workload, replicas, second: Pod| {
         next_mark(set, replicas, &[Arc::new(pod(&running(500), true, 500)), Arc::new(second)], SETTINGS, ago(0))
     };
-    let (fresh, available) = (set(1, &[]), set(1, &[(AVAILABLE, "true")]));
+    let fresh = set(1, &[]);
+    let available = set(1, &[(AVAILABLE, "true")]);
     assert_eq!(mark(&fresh, 2, pod(&running(1), true, 1)), Some((AVAILABLE, true)));
     assert_eq!(mark(&available, 2, pod(&running(99), true, 59)), None);
     assert_eq!(mark(&available, 2, pod(&running(3), true, 500)), None, "restarted without becoming unready");
@@ -96,7 +97,8 @@ fn a_revision_is_good_only_after_the_stabilization_time() {
 
 #[test]
 fn persistent_pod_failures_fail_the_revision_and_transient_ones_do_not() {
-    let (crash, completed) = ("CrashLoopBackOff", json!({"state": {"terminated": {"exitCode": 0}}}));
+    let crash = "CrashLoopBackOff";
+    let completed = json!({"state": {"terminated": {"exitCode": 0}}});
     for (case, pod, attempts, expected) in [
         ("third exit", pod(&restarted(waiting(crash), 2, "Error", 1), false, 1), 0, crash),
         ("second exit", pod(&restarted(waiting(crash), 1, "Error", 1), false, 1), 0, ""),
@@ -150,7 +152,8 @@ fn exceeded_progress_deadline_fails_revision_unless_caused_by_node_loss() {
 
 #[test]
 fn rollback_targets_and_retains_the_last_good_revision() {
-    let (good, available) = ([(GOOD, "true")], [(AVAILABLE, "true")]);
+    let good = [(GOOD, "true")];
+    let available = [(AVAILABLE, "true")];
     let old = [set(1, &good), set(2, &good), set(3, &available), set(4, &[available[0], (FAILED, "4")]), set(5, &[])];
     let targets = [0, 2, 3].map(|first| target(&old[first..]).map(|set| revision(set)));
     assert_eq!(targets, [Some(2), Some(3), None]);

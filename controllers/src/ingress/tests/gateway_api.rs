@@ -8,7 +8,8 @@ use super::{Table, object, secret, with};
 use crate::ingress::{CONTROLLER, objects::GATEWAY_GROUP};
 
 pub fn listener(protocol: &str, port: u16, hostname: &str) -> Value {
-    let (name, allowed) = (format!("{port}{hostname}"), json!({"namespaces": {"from": "Same"}}));
+    let name = format!("{port}{hostname}");
+    let allowed = json!({"namespaces": {"from": "Same"}});
     let tls = json!({"certificateRefs": [{"kind": "Secret", "namespace": "b", "name": "tls"}]});
     json!({"name": name, "protocol": protocol, "port": port, "hostname": hostname, "allowedRoutes": allowed, "tls": tls})
 }
@@ -129,7 +130,8 @@ fn listener_conditions_name_the_problem() {
         (kinds, "Accepted Programmed !InvalidRouteKinds !NoConflicts"),
     ] {
         let older = gateway("b/older", &[https(443, "taken"), listener("HTTP", 8080, "")]);
-        let (grant, web) = (grant("b/g", "Gateway", "Secret", "tls"), route("a/web", &[rule("/", "one")]));
+        let grant = grant("b/g", "Gateway", "Secret", "tls");
+        let web = route("a/web", &[rule("/", "one")]);
         let table = Table::of([secret("b/tls"), grant, older, gateway("a/gw", &[own]), web]);
         assert_eq!(reasons(&table, "gw", "/listeners/0"), expected);
         assert_eq!(table.plans["web"].is_empty(), expected.contains("!Invalid"), "{expected}");

@@ -48,7 +48,8 @@ fn secret(id: &str) -> Value {
 }
 
 fn node() -> Value {
-    let (ready, address) = (json!({"type": "Ready", "status": "True"}), json!({"type": "InternalIP", "address": "192.0.2.1"}));
+    let ready = json!({"type": "Ready", "status": "True"});
+    let address = json!({"type": "InternalIP", "address": "192.0.2.1"});
     let metadata = json!({"name": "n", "annotations": {PORTS_ANNOTATION: "80,443"}});
     json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": {"conditions": [ready], "addresses": [address]}})
 }
@@ -93,11 +94,14 @@ impl Table {
             |(one, second): (Value, i64)| with(one, "metadata.creationTimestamp", json!(Timestamp::from_second(second).unwrap()));
         let all: Vec<_> = services.into_iter().chain([class]).chain(objects).zip(1..).map(dated).collect();
         let (caches, api) = caches(&all);
-        let (index, mut plans) = (Index::new(run::queue("ingress_test")), BTreeMap::new());
+        let index = Index::new(run::queue("ingress_test"));
+        let mut plans = BTreeMap::new();
         index.replace_node(None, Some(&serde_json::from_value::<Node>(node()).unwrap()));
         for one in &all {
             let reader = &key(one["kind"].as_str().unwrap(), meta::namespace(one), meta::name(one));
-            let (now, needs_secrets, is_published) = (Timestamp::now(), Cell::new(false), one["status"].is_object());
+            let now = Timestamp::now();
+            let needs_secrets = Cell::new(false);
+            let is_published = one["status"].is_object();
             let view = View {
                 reader,
                 index: &index,

@@ -95,12 +95,14 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         }
     });
     // Also sync on PVC changes, because the PVC may become Bound only after the pod and PV events have been handled.
-    let (tell, all) = (add(&queue), Arc::clone(context));
+    let tell = add(&queue);
+    let all = Arc::clone(context);
     context.claims.on_change(move |change| {
         change.new.iter().flat_map(|claim| all.pods.with_claim(&claim.metadata)).for_each(|pod| tell(&pod.spec.node_name));
     });
     // Pods may be waiting for a volume that has just been bound or detached.
-    let (tell, all) = (add(&queue), Arc::clone(context));
+    let tell = add(&queue);
+    let all = Arc::clone(context);
     let waiting = move |volume: &Volume| {
         let claim = volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
         claim.flat_map(|claim| all.pods.indexed(&claim)).for_each(|pod| tell(&pod.spec.node_name));
@@ -108,14 +110,16 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let waiting = Arc::new(waiting);
     let tell = Arc::clone(&waiting);
     context.volumes.on_version(move |volume| tell(volume));
-    let (tell, all) = (add(&queue), Arc::clone(context));
+    let tell = add(&queue);
+    let all = Arc::clone(context);
     context.attachments.on_version(move |attachment| {
         tell(&attachment.spec.node_name);
         if let Some(volume) = all.volumes.get("", &attachment.spec.source.persistent_volume_name) {
             waiting(&volume);
         }
     });
-    let (context, state) = (Arc::clone(context), Arc::new(State::default()));
+    let context = Arc::clone(context);
+    let state = Arc::new(State::default());
     Box::pin(async move {
         run::run(queue, "attachdetach", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&state), key)).await;
     })
@@ -157,7 +161,8 @@ struct NodeSync {
 }
 
 async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> Reconciled {
-    let (node, pods) = (context.nodes.get("", &key.name), context.pods.on_node(&key.name));
+    let node = context.nodes.get("", &key.name);
+    let pods = context.pods.on_node(&key.name);
     let wanted = if node.is_some() { wanted(&context, &pods) } else { BTreeMap::new() };
     let here = context.attachments.on_node(&key.name);
     let sync = NodeSync { context, state, node: key.name, pods };
@@ -255,7 +260,8 @@ impl NodeSync {
         };
         let known = known.unwrap_or_default();
         for volume in taken.iter().filter(|volume| !known.contains(&volume.metadata.name)) {
-            let (name, users) = (&volume.metadata.name, self.users_elsewhere(volume));
+            let name = &volume.metadata.name;
+            let users = self.users_elsewhere(volume);
             let why = match users.is_empty() {
                 true => "Volume is already exclusively attached to one node and can't be attached to another".to_owned(),
                 false => format!("Volume is already used by pod(s) {}", users.join(", ")),
@@ -386,7 +392,9 @@ mod tests {
 
     #[test]
     fn force_detach_timer_resets_when_volume_is_needed_again() {
-        let (state, silent, here) = (State::default(), Node::default(), [Arc::new(Attachment::default())]);
+        let state = State::default();
+        let silent = Node::default();
+        let here = [Arc::new(Attachment::default())];
         let unwanted_long_ago = || {
             let since = Instant::now().checked_sub(UNMOUNT_MAX).expect("a time");
             state.unwanted.lock().insert(here[0].metadata.uid.clone(), since);

@@ -64,7 +64,8 @@ pub async fn list(running: &Running) -> Result<Vec<Stored>> {
 
 /// Takes and stores a backup. The caller must not take backups concurrently.
 pub async fn take(running: &Arc<Running>, name: Name) -> Result<Stored> {
-    let (running, main) = (Arc::clone(running), tokio::runtime::Handle::current());
+    let running = Arc::clone(running);
+    let main = tokio::runtime::Handle::current();
     // Apply the timeout inside the backup thread, so that another backup cannot start while this thread is blocked in a system
     // call.
     on_own_thread(async move || {
@@ -89,7 +90,8 @@ pub async fn delete(running: &Running, names: Vec<Name>) -> Result<()> {
 async fn write(running: &Arc<Running>, main: &tokio::runtime::Handle, name: Name) -> Result<Stored> {
     let server = &running.server;
     let staging = Staging::create(server.options.directory().join("backup.tmp"))?;
-    let (snapshot, packed) = (staging.0.join("snapshot"), staging.0.join("backup"));
+    let snapshot = staging.0.join("snapshot");
+    let packed = staging.0.join("backup");
     let keys = save_snapshot(running, main, &snapshot).await?;
     // Read the secret after the keys, so that the secret from before a rotation of the CAs never encrypts the new keys.
     server.generate_backup_secret()?;
@@ -122,7 +124,8 @@ async fn save_snapshot(running: &Arc<Running>, main: &tokio::runtime::Handle, pa
 
 /// Exports the cluster's keys, using the operator's ServiceAccount key and encryption configuration if flags override them.
 fn keys_in_use(server: &Enrolled) -> Result<Vec<u8>> {
-    let (_guard, credentials) = (server.lock_keys()?, server.credentials());
+    let _guard = server.lock_keys()?;
+    let credentials = server.credentials();
     let mut replaced = vec![(keys::SERVICE_ACCOUNT_KEY, credentials.service_account_key.as_path())];
     replaced.extend(credentials.encryption.as_ref().map(|(path, _)| (keys::ENCRYPTION, path.as_path())));
     keys::export_with(&server.options.pki(), &replaced)

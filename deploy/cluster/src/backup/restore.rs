@@ -119,7 +119,8 @@ async fn restore_server(
     restore_store(&snapshot, &store, &name, (address, options.store_peer_port).into())?;
     move_into(&pki, &directory)?;
     write_atomically(&directory.join(revocation::FILE), &serde_json::to_vec(&manifest.revocations)?, SECRET)?;
-    let (url, vip) = (protocol::url(address, manifest.settings.api_port), manifest.settings.vip);
+    let url = protocol::url(address, manifest.settings.api_port);
+    let vip = manifest.settings.vip;
     let mut state = State::new(name.clone(), vec![address], manifest.settings, Phase::Member);
     (state.servers, state.epoch) = (vec![address], next_epoch(manifest.epoch, Timestamp::now()));
     StateFile::save(&directory, state)?;

@@ -162,7 +162,8 @@ async fn upload_parts(upload: &mut dyn MultipartUpload, path: &Path) -> Result<(
 /// cause, such as a refused connection.
 fn describe(error: object_store::Error) -> anyhow::Error {
     let error = anyhow::Error::from(error);
-    let (mut text, cause) = (error.to_string(), error.root_cause().to_string());
+    let mut text = error.to_string();
+    let cause = error.root_cause().to_string();
     if !text.contains(&cause) {
         text = format!("{text}: {cause}");
     }

@@ -35,7 +35,8 @@ pub async fn run<F>(client: Client, directory: &Path, mut hint: watch::Receiver<
 where
     F: Future<Output = Result<()>>,
 {
-    let (mut done, mut backoff) = (String::new(), BACKOFF_MIN);
+    let mut done = String::new();
+    let mut backoff = BACKOFF_MIN;
     loop {
         let is_rotating = hint.borrow_and_update().1.is_some();
         match sync(&client, directory, &done, &renew).await {

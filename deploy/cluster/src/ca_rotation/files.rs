@@ -67,7 +67,8 @@ pub fn repair_agent_trust(directory: &Path, bundle: &str) -> Result<()> {
 
 /// The changes to the bundles that `public` names. In a CA's bundle, the first certificate is the one that signs.
 pub(super) fn plan_bundles(directory: &Path, stage: Stage, public: &Files) -> Result<Changes> {
-    let (pki, mut changes) = (directory.join("pki"), Changes::new());
+    let pki = directory.join("pki");
+    let mut changes = Changes::new();
     if stage == Stage::Trusting {
         let pin = format!("{}\n", token::pin_of(&read_text(&pki.join("ca.crt"))?)?);
         changes.push(in_pki(keys::FORMER_PINS, append(&read_or_empty(&pki.join(keys::FORMER_PINS))?, &pin)));
@@ -92,7 +93,8 @@ pub(super) fn plan_bundles(directory: &Path, stage: Stage, public: &Files) -> Re
 
 /// A server's changes, except for its backup secret. `private` is used only in [`Stage::Switching`].
 pub(super) fn plan_server(directory: &Path, stage: Stage, public: &Files, private: &Files) -> Result<Changes> {
-    let (pki, mut changes) = (directory.join("pki"), Changes::new());
+    let pki = directory.join("pki");
+    let mut changes = Changes::new();
     for extension in ["crt", "key"] {
         let name = format!("{}.{extension}", keys::SERVING_CA);
         if stage == Stage::Serving {
@@ -110,7 +112,8 @@ pub(super) fn plan_server(directory: &Path, stage: Stage, public: &Files, privat
 
 /// Replaces the generated backup secret with that of `ca_key`, and keeps the former one for the older backups.
 pub(super) fn plan_backup_secret(directory: &Path, ca_key: &str, now: Timestamp) -> Result<Changes> {
-    let (former, new) = (read_or_empty(&directory.join(secret::FILE))?, secret::derive(ca_key.as_bytes()));
+    let former = read_or_empty(&directory.join(secret::FILE))?;
+    let new = secret::derive(ca_key.as_bytes());
     // A missing file is generated from the current `ca.key` when a backup needs it.
     if former.is_empty() || former == new {
         return Ok(Changes::new());

@@ -80,7 +80,8 @@ pub fn node_name<'a>(user: &'a str, groups: &[String]) -> Result<&'a str, Status
 
 /// Records that the agent `name` has completed the step `done`, and returns its next one, if any.
 pub async fn acknowledge(running: &Running, name: &str, done: &str) -> Result<Option<Assignment>, Status> {
-    let (store, key) = (&running.store, storage::agent_key(name));
+    let store = &running.store;
+    let key = storage::agent_key(name);
     let stored = storage::read(store).await.map_err(unavailable)?;
     let known = storage::report(store, &key).await.map_err(unavailable)?;
     let record = stored.active().filter(|record| record.stage.needs_agents());

@@ -45,7 +45,8 @@ const OWN_ENCRYPTION: &str = "the encryption configuration";
 
 /// Never returns.
 pub async fn run(running: Arc<Running>) {
-    let (mut version, mut since) = (0, Instant::now());
+    let mut version = 0;
+    let mut since = Instant::now();
     loop {
         let (stored, waiting_for) = match Box::pin(sync(&running)).await {
             Ok(synced) => synced,
@@ -77,14 +78,16 @@ pub async fn run(running: Arc<Running>) {
 
 /// Returns what was read and, on the leader, the machines that have not completed the stage.
 async fn sync(running: &Running) -> Result<(Stored, Vec<String>)> {
-    let (store, directory) = (&running.store, running.server.options.directory());
+    let store = &running.store;
+    let directory = running.server.options.directory();
     let stored = storage::read(store).await?;
     *running.ca_step.lock() = stored.active().map(Record::step);
     let key = match stored.active().filter(|record| record.stage <= Stage::Switching) {
         Some(record) => Some(PrivateKey::read_or_generate(&directory, &record.id)?),
         None => remove_if_exists(&directory.join(KEY_FILE)).map(|()| None)?,
     };
-    let (epoch, public_key) = (running.server.state.get().epoch, key.as_ref().map(PrivateKey::public_key));
+    let epoch = running.server.state.get().epoch;
+    let public_key = key.as_ref().map(PrivateKey::public_key);
     let members: Vec<u64> = routes::of_store(running).iter().map(|member| member.id).collect();
     if stored.active().is_some_and(|record| record.is_outdated(epoch, &members, public_key.as_deref())) {
         storage::replace(store, stored.version, &Record::begin(epoch)).await?;
@@ -127,7 +130,8 @@ fn kept(running: &Running) -> Vec<String> {
 }
 
 fn install(server: &Enrolled, record: &Record, private: &Files) -> Result<()> {
-    let (_guard, directory) = (server.lock_keys()?, server.options.directory());
+    let _guard = server.lock_keys()?;
+    let directory = server.options.directory();
     let mut changes = files::plan_server(&directory, record.stage, &record.public, private)?;
     let is_own_secret = server.options.backups.secret_file == Some(directory.join(secret::FILE));
     if let Some(ca_key) = private.get("ca.key").filter(|_| record.stage == Stage::Switching && !is_own_secret) {
@@ -138,7 +142,8 @@ fn install(server: &Enrolled, record: &Record, private: &Files) -> Result<()> {
 
 /// The members, learners included, and with `with_agents` the agents that joined with a token.
 pub(super) async fn participants(running: &Running, with_agents: bool) -> Result<Vec<Participant>> {
-    let (mut reports, mut machines) = (storage::reports(&running.store).await?, Vec::new());
+    let mut reports = storage::reports(&running.store).await?;
+    let mut machines = Vec::new();
     for member in routes::of_store(running) {
         let name = if member.name.is_empty() { member.peer.ip().to_string() } else { member.name };
         machines.push(Participant { name, member: Some(member.id), report: reports.remove(&storage::server_key(member.id)) });

@@ -111,9 +111,12 @@ fn old_credentials_work_until_the_confirmation() {
 #[test]
 fn an_interrupted_installation_is_completed_and_can_be_repeated() {
     let [server] = servers();
-    let (directory, old_key, trusting) = (server.directory.path(), server.read("ca.key"), begin(&[&server]));
+    let directory = server.directory.path();
+    let old_key = server.read("ca.key");
+    let trusting = begin(&[&server]);
     server.install(&trusting);
-    let (record, obstacle) = (trusting.next(NOW), directory.join("pki/node-ca.key"));
+    let record = trusting.next(NOW);
+    let obstacle = directory.join("pki/node-ca.key");
     let changes = server.plan(&record);
     fs::remove_file(&obstacle).unwrap();
     fs::create_dir(&obstacle).unwrap();
@@ -178,7 +181,8 @@ fn only_a_node_acknowledges_a_stage() {
 
 #[test]
 fn a_former_token_is_recognized_but_not_another_clusters() {
-    let ([server], [foreign]) = (servers(), servers());
+    let [server] = servers();
+    let [foreign] = servers();
     let [own, other] = [&server, &foreign].map(|server| Token::generate(&server.read("ca.crt")).unwrap());
     server.install(&begin(&[&server]));
     assert!(!own.pins(&server.read("ca.crt")));

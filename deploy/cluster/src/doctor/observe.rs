@@ -105,7 +105,8 @@ fn is_clock_synchronized() -> bool {
 fn fsync_latency(data_dir: &Path) -> io::Result<Duration> {
     let directory = data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let mut file = File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory)?;
-    let (deadline, mut samples) = (Instant::now() + FSYNC_TIME_MAX, Vec::new());
+    let deadline = Instant::now() + FSYNC_TIME_MAX;
+    let mut samples = Vec::new();
     loop {
         let start = Instant::now();
         file.write_all(&[1; 2048])?;

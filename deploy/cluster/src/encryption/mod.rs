@@ -55,7 +55,8 @@ fn sealing_key(server: &Enrolled) -> Result<String> {
 }
 
 fn write_file(server: &Enrolled, record: &Record) -> Result<()> {
-    let (path, keys) = (file(server), record.keys(&sealing_key(server)?)?);
+    let path = file(server);
+    let keys = record.keys(&sealing_key(server)?)?;
     let local = keyring::read(&path)?;
     let merged = keyring::merge(&keys, &local, &record.retired);
     if merged == local { Ok(()) } else { keyring::write(&path, &merged) }
@@ -94,7 +95,8 @@ pub(super) async fn run(running: Arc<Running>) {
 /// Performs one sync. Returns the store revision that was read and, on the leader, the servers that have not acknowledged the
 /// current step.
 async fn sync(running: &Running) -> Result<(i64, Vec<String>)> {
-    let (store, stored) = (&running.store, storage::read(&running.store).await?);
+    let store = &running.store;
+    let stored = storage::read(&running.store).await?;
     let Some(record) = &stored.record else { return Ok((stored.revision, Vec::new())) };
     // Between rotations, do nothing if the operator has replaced or edited the encryption configuration.
     if record.step == RotationStep::Done && !can_rotate(running) {

@@ -39,7 +39,8 @@ impl Record {
     pub fn begin(previous: Option<&Self>, local: &[Key], new: Key, sealing_key: &str, now: Timestamp) -> Result<Self> {
         let retired = previous.map(|record| record.retired.clone()).unwrap_or_default();
         let current = previous.map(|record| record.keys(sealing_key)).transpose()?.unwrap_or_default();
-        let (key, mut keys) = (new.name.clone(), keyring::merge(&current, local, &retired));
+        let key = new.name.clone();
+        let mut keys = keyring::merge(&current, local, &retired);
         keys.push(new);
         Ok(Self { key, step: RotationStep::Adding, started: now, retired, sealed_keys: seal(&keys, sealing_key)? })
     }
@@ -55,7 +56,8 @@ impl Record {
         let mut old_names: Vec<String> = old.iter().map(|key| key.name.clone()).collect();
         old_names.sort();
         old_names.dedup();
-        let (mut next, mut fenced) = (self.clone(), Vec::new());
+        let mut next = self.clone();
+        let mut fenced = Vec::new();
         match self.step {
             RotationStep::Adding => {
                 (next.step, next.sealed_keys) = (RotationStep::Switching, seal(&[new, old].concat(), sealing_key)?);
@@ -82,7 +84,9 @@ mod tests {
 
     #[test]
     fn adjacent_rotation_steps_can_decrypt_each_others_writes() {
-        let (sealing_key, old, new) = (sealing_key("ca"), Key::generate(), Key::generate());
+        let sealing_key = sealing_key("ca");
+        let old = Key::generate();
+        let new = Key::generate();
         let mut file = vec![old.clone()];
         let mut record = Record::begin(None, &file, new.clone(), &sealing_key, Timestamp::UNIX_EPOCH).unwrap();
         let mut fenced = Vec::new();

@@ -18,9 +18,11 @@ const PAGE: i64 = 32;
 /// Encrypts every Secret with the key `name`. Returns false if the record has changed since `version`, and fails if a Secret
 /// cannot be decrypted.
 pub async fn secrets(running: &Running, version: i64, name: &str) -> Result<bool> {
-    let (store, encryption) = (&running.store, &running.api.server().storage.encryption);
+    let store = &running.store;
+    let encryption = &running.api.server().storage.encryption;
     let resource = registry::of(&SECRETS).context("Secrets are not registered")?;
-    let (mut start, mut checked) = (Bytes::from(resource.prefix.clone()), 0);
+    let mut start = Bytes::from(resource.prefix.clone());
+    let mut checked = 0;
     loop {
         let request = pb::RangeRequest { key: start, range_end: range_end(&resource.prefix), limit: PAGE, ..Default::default() };
         let page = store.range(request).await?;

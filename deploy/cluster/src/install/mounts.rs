@@ -37,7 +37,8 @@ pub(super) fn is_mount_point(path: &Path) -> Result<bool> {
 
 /// Unmounts the containers' file systems, the pods' volumes and the kubelet's directory.
 pub(super) fn unmount_node(layout: &Layout) -> Result<()> {
-    let (kubelet, conventional) = (layout.agent_dir().join("kubelet"), Path::new(root_dir::DEFAULT_PATH));
+    let kubelet = layout.agent_dir().join("kubelet");
+    let conventional = Path::new(root_dir::DEFAULT_PATH);
     let identity = |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
     let is_bound = identity(&kubelet).is_some_and(|own| identity(conventional) == Some(own))
         && kubelet.canonicalize().ok() != conventional.canonicalize().ok();

@@ -226,7 +226,8 @@ mod tests {
             { "ifname": "veth4567" },
         ]))
         .unwrap();
-        let (cluster_dns, vip) = ("10.96.0.10".parse().ok(), "192.0.2.10".parse().ok());
+        let cluster_dns = "10.96.0.10".parse().ok();
+        let vip = "192.0.2.10".parse().ok();
         let owned = Owned { links: vec!["veth0123".to_owned()], pod_cidrs: Vec::new(), cluster_dns, vip };
         assert_eq!(
             lines(&link_commands(&links, &owned)),

@@ -24,7 +24,8 @@ const STORE_ENTRIES: [&str; 6] = ["beginning", "identity", "identity.new", "log"
 /// Deletes the service's files. Returns the data directories that are still not empty.
 pub(super) fn run(layout: &Layout) -> Result<Vec<PathBuf>> {
     let links_dir = kontiki_kubelet::server::log_folder(&layout.log_dir).join("containers");
-    let (mut paths, mut directories) = (Vec::new(), Vec::new());
+    let mut paths = Vec::new();
+    let mut directories = Vec::new();
     if layout.is_node {
         let logs = pod_logs(list(&layout.log_dir)?, &list(&layout.agent_dir().join("kubelet/pods"))?);
         let is_own = |link: &PathBuf| fs::read_link(link).is_ok_and(|log| logs.iter().any(|pod| log.starts_with(pod)));
@@ -61,7 +62,8 @@ pub(super) fn run(layout: &Layout) -> Result<Vec<PathBuf>> {
 /// Lists the entries to delete from the store and state directories. The lock file is last, so that an interrupted purge can be
 /// repeated.
 fn server_entries(layout: &Layout) -> Result<Vec<PathBuf>> {
-    let (directory, mut paths) = (layout.state_dir(), Vec::new());
+    let directory = layout.state_dir();
+    let mut paths = Vec::new();
     // Without node.json the store may belong to another installation: a first start rejects an existing store before writing
     // node.json.
     if let Some(store) = layout.store_dir.as_ref().filter(|_| directory.join("node.json").exists()) {

@@ -40,7 +40,9 @@ pub(super) enum Outcome {
 /// Waits until the service is ready or exits, and fails if neither happens by the deadline. `join_url` may be an agent's only
 /// route to the API.
 pub(super) async fn wait(layout: &Layout, join_url: Option<&str>, started: Timestamp, progress: Progress) -> Result<Outcome> {
-    let (role, start, mut reported) = (layout.role, Instant::now(), Instant::now());
+    let role = layout.role;
+    let start = Instant::now();
+    let mut reported = Instant::now();
     loop {
         let reason = match service::status(role).await?.phase {
             Phase::Exited => return Ok(Outcome::Exited(unit::failure_cause(&service::log(role, started).await))),
@@ -65,7 +67,8 @@ pub(super) async fn wait(layout: &Layout, join_url: Option<&str>, started: Times
 
 /// Checks readiness through the API and returns the node name. Authenticates with the node certificate, which both roles have.
 async fn probe(layout: &Layout, join_url: Option<&str>, progress: Progress) -> Result<String> {
-    let (directory, pki) = (layout.state_dir(), layout.state_dir().join("pki"));
+    let directory = layout.state_dir();
+    let pki = layout.state_dir().join("pki");
     let state = State::read(&directory)?.with_context(|| format!("{} has no node.json", directory.display()))?;
     let servers = match layout.role {
         Role::Server => vec![protocol::url(state.address(), state.settings.api_port)],

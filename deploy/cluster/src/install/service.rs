@@ -48,7 +48,8 @@ pub(super) async fn stop(role: Role) -> Result<()> {
 
 /// The service's last log messages, or the reason why they are unavailable.
 pub(super) async fn log(role: Role, since: Timestamp) -> String {
-    let (name, since) = (unit::name(role), format!("--since=@{}", since.as_second()));
+    let name = unit::name(role);
+    let since = format!("--since=@{}", since.as_second());
     let read = async {
         command::output("journalctl", &["--sync"]).await?;
         command::run("journalctl", &["--unit", &name, &since, "--output=cat", "--quiet", "--no-pager"]).await

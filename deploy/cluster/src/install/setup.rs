@@ -70,7 +70,8 @@ impl Change {
 /// paths, and `join` is the server and token parsed from them.
 pub async fn install(role: Role, mut settings: Settings, join: Option<Join>, progress: Progress) -> Result<Installed> {
     super::check_host()?;
-    let (layout, before) = (Layout::new(role, &settings), service::status(role).await?);
+    let layout = Layout::new(role, &settings);
+    let before = service::status(role).await?;
     check_conflicts(&layout, before).await?;
     if layout.is_node {
         preflight::check()?;

@@ -36,7 +36,8 @@ impl Cluster {
         let Ticket { server, number } = serde_json::from_slice(&response)?;
         ensure!(on.is_none_or(|name| name == server), "{server} is too old for --on, and takes the backup itself");
         let start = Instant::now();
-        let (mut seen, mut reported) = (start, start);
+        let mut seen = start;
+        let mut reported = start;
         while start.elapsed() < BACKUP_DEADLINE {
             tokio::time::sleep(POLL_INTERVAL).await;
             match self.backup_status(&server).await {

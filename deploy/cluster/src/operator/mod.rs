@@ -135,8 +135,8 @@ impl Cluster {
 
     /// The certificate state of every machine that is a member or has a Node.
     pub async fn certificates(&self) -> Result<Vec<NodeRecord>> {
-        let (servers, nodes) =
-            (self.info().await?.servers, self.client.list::<Value>(NODES, "", &ListParams::default()).await?.items);
+        let servers = self.info().await?.servers;
+        let nodes = self.client.list::<Value>(NODES, "", &ListParams::default()).await?.items;
         let mut records = records::list::<NodeRecord>(&self.client).await?;
         records.retain(|record| match record.role {
             Role::Server => servers.contains(&record.address),

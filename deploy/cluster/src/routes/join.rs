@@ -26,7 +26,9 @@ fn expelled(reason: impl std::fmt::Display) -> Status {
 impl Routes {
     pub(super) async fn join(&self, request: JoinRequest) -> Result<JoinResponse, Status> {
         let JoinRequest { role, node, .. } = &request;
-        let (client, server, now) = (&self.running.client, &self.running.server, Timestamp::now());
+        let client = &self.running.client;
+        let server = &self.running.server;
+        let now = Timestamp::now();
         let (mut token, token_version) = self.authenticate(&request).await?;
         crate::ca_rotation::requests::check_can_join(&self.running).await?;
         admission::check_token(&token, *role, now).map_err(denied)?;

@@ -51,8 +51,10 @@ mod tests {
 
     #[test]
     fn rate_limit_counts_only_failures_per_address() {
-        let (mut limit, now) = (RateLimit::default(), Instant::now());
-        let (one, other) = ([192, 0, 2, 1].into(), [192, 0, 2, 2].into());
+        let mut limit = RateLimit::default();
+        let now = Instant::now();
+        let one = [192, 0, 2, 1].into();
+        let other = [192, 0, 2, 2].into();
         for _ in 0..100 {
             assert!(limit.take(one, now));
             limit.refund(one);

@@ -43,7 +43,8 @@ impl Routes {
 
     /// Does all slow work before the write, because a caller that revokes itself is disconnected soon after it.
     pub(super) async fn revoke(&self, request: RevokeRequest) -> Result<Revoked, Status> {
-        let (client, user) = (&self.running.client, request.user.as_str());
+        let client = &self.running.client;
+        let user = request.user.as_str();
         revocation::check_user(user).map_err(|error| Status::bad_request(error.to_string()))?;
         let members = self.list_members(false).await?;
         let joined = records::list::<NodeRecord>(client).await.map_err(unavailable)?;

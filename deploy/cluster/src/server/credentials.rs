@@ -58,7 +58,8 @@ impl Enrolled {
     /// The options of the server's store member.
     #[must_use]
     pub fn store_options(&self) -> kontiki_store::Options {
-        let (name, pki) = (self.name(), self.options.pki());
+        let name = self.name();
+        let pki = self.options.pki();
         let client = std::net::SocketAddr::new(self.address(), self.options.store_client_port);
         let mut options = kontiki_store::Options::new(&name, self.options.store_directory(), client, self.peer_address());
         options.advertise_client_urls = vec![format!("https://{client}")];
@@ -72,7 +73,8 @@ impl Enrolled {
 
     /// A client of the server's own store member, for snapshots.
     pub(crate) fn store_client(&self) -> kontiki_store::backup::Client {
-        let (pki, address) = (self.options.pki(), std::net::SocketAddr::new(self.address(), self.options.store_client_port));
+        let pki = self.options.pki();
+        let address = std::net::SocketAddr::new(self.address(), self.options.store_client_port);
         kontiki_store::backup::Client {
             endpoint: format!("https://{address}"),
             cacert: Some(pki.join("store-ca.crt")),
@@ -108,7 +110,8 @@ impl Enrolled {
 
     /// Reissues the certificates if `list` newly revokes the admin, or an earlier node with this server's name.
     pub(crate) fn replace_revoked_certificates(&self, list: &Revocations) -> Result<()> {
-        let (mut known, node_user) = (self.revocations.lock(), certificates::node_user(&self.name()));
+        let mut known = self.revocations.lock();
+        let node_user = certificates::node_user(&self.name());
         if [ADMIN_USER, node_user.as_str()].iter().any(|user| list.earliest_not_before(user) > known.earliest_not_before(user)) {
             self.sign_after(list)?;
         }
@@ -117,12 +120,16 @@ impl Enrolled {
     }
 
     fn sign_after(&self, revocations: &Revocations) -> Result<()> {
-        let (_guard, state, pki) = (self.lock_keys()?, self.state.get(), self.options.pki());
+        let _guard = self.lock_keys()?;
+        let state = self.state.get();
+        let pki = self.options.pki();
         let serving_ca = keys::serving_ca(&pki)?;
         let validity = Validity::starting(Timestamp::now(), self.options.certificate_lifetime)?;
-        let (ca, node_ca) = (Authority::read(&pki, keys::CA)?, Authority::read(&pki, keys::NODE_CA)?);
+        let ca = Authority::read(&pki, keys::CA)?;
+        let node_ca = Authority::read(&pki, keys::NODE_CA)?;
         write_atomically(&pki.join(CLIENT_CAS), [ca.certificate(), node_ca.certificate()].concat().as_bytes(), PUBLIC)?;
-        let (store_ca, front_proxy_ca) = (Authority::read(&pki, keys::STORE_CA)?, Authority::read(&pki, keys::FRONT_PROXY_CA)?);
+        let store_ca = Authority::read(&pki, keys::STORE_CA)?;
+        let front_proxy_ca = Authority::read(&pki, keys::FRONT_PROXY_CA)?;
         let (dns_names, addresses) = self.api_sans()?;
         let master = |common_name| Leaf { common_name, organizations: &["system:masters"], ..Leaf::default() };
         let node_user = certificates::node_user(&state.name);

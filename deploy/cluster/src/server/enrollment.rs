@@ -119,7 +119,8 @@ async fn restart(options: &Options, mut state: State) -> Result<State> {
 }
 
 async fn create(options: &Options) -> Result<State> {
-    let (name, addresses) = (machine::name(options.name.as_deref())?, addresses(options, None)?);
+    let name = machine::name(options.name.as_deref())?;
+    let addresses = addresses(options, None)?;
     let settings = &options.initial;
     settings.cluster_dns()?;
     admission::check_addresses(&addresses, &[], &Settings { vip: None, ..settings.clone() })?;
@@ -138,7 +139,8 @@ async fn create(options: &Options) -> Result<State> {
 }
 
 async fn join(options: &Options, join: &Join) -> Result<State> {
-    let (name, addresses) = (machine::name(options.name.as_deref())?, addresses(options, join.server.resolve().await)?);
+    let name = machine::name(options.name.as_deref())?;
+    let addresses = addresses(options, join.server.resolve().await)?;
     let secret = state::node_secret(&options.directory())?;
     let node = NodeIdentity { name: name.clone(), secret, addresses: addresses.clone(), public_key: String::new() };
     let (token, info, response) = join.send(Role::Server, node, options.requested.clone()).await?;

@@ -34,7 +34,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Fails if another server reports a higher epoch, which means that the cluster was reset or restored without this server.
 pub(crate) async fn check_epoch(server: &Enrolled) -> Result<()> {
-    let (state, tls) = (server.state.get(), join_client::trusting(&server.ca_certificate()?)?);
+    let state = server.state.get();
+    let tls = join_client::trusting(&server.ca_certificate()?)?;
     let is_ahead = async |address| {
         let url = ServerUrl::new(address, state.settings.api_port);
         let info = tokio::time::timeout(EPOCH_DEADLINE, join_client::info(&url, &tls)).await.ok()?.ok()?;
@@ -95,7 +96,8 @@ fn cluster_client(server: &Enrolled) -> Result<Client> {
 /// Registers the store as a learner, unless it is already a member or is about to create the cluster.
 async fn ensure_added(server: &Enrolled) -> Result<()> {
     check_epoch(server).await?;
-    let (state, directory) = (server.state.get(), server.options.store_directory());
+    let state = server.state.get();
+    let directory = server.options.store_directory();
     match (state.phase, identity::read(&directory)?) {
         (Phase::Resetting, _) => bail!("a reset of this server was interrupted; run `kontiki server --cluster-reset` again"),
         (Phase::Creating, _) | (Phase::Member, Some(_)) => return Ok(()),
@@ -132,7 +134,9 @@ async fn is_unknown(client: &Client, id: u64) -> bool {
 }
 
 async fn add(client: &Client, request: &AddMember) -> Result<MemberAdded> {
-    let (body, start, mut logged) = (Bytes::from(serde_json::to_vec(request)?), Instant::now(), String::new());
+    let body = Bytes::from(serde_json::to_vec(request)?);
+    let start = Instant::now();
+    let mut logged = String::new();
     loop {
         let error = match client.request(Method::POST, protocol::MEMBERS.to_owned(), "application/json", body.clone()).await {
             Ok(response) => return Ok(serde_json::from_slice(&response)?),

@@ -265,7 +265,8 @@ impl Enrolled {
         // Each task runs until `cancel` fires. If a task returns earlier, the server stops.
         let mut parts: JoinSet<Result<()>> = JoinSet::new();
         let transport = agent.as_ref().map(|agent| agent::connect(&agent.options)).transpose()?;
-        let (bootstrapped, stop) = (api.handle().clone(), cancel.clone());
+        let bootstrapped = api.handle().clone();
+        let stop = cancel.clone();
         if let Some((agent, transport)) = agent.zip(transport.clone()) {
             let runtime = agent.runtime.clone();
             parts.spawn_on(run_agent(agent, transport, Arc::clone(&running), bootstrapped.clone(), cancel.clone()), &runtime);
@@ -302,7 +303,8 @@ async fn run_agent(
     cancel: CancellationToken,
 ) -> Result<()> {
     agent::warn_if_rotation_is_ignored(&agent.options, true);
-    let (reserved, server) = (&mut agent.options.reserved, &running.server);
+    let reserved = &mut agent.options.reserved;
+    let server = &running.server;
     reserved.servers.extend(server.settings().vip.map(IpAddr::V4));
     reserved.ports.extend([("TCP", server.options.store_client_port), ("TCP", server.options.store_peer_port)]);
     // Limit the wait, because the API never finishes bootstrapping without a quorum. After a restart the limit is short, because

@@ -75,8 +75,10 @@ fn retry_command(running: &Running) -> String {
 }
 
 fn overdue_problem(running: &Running) -> Option<String> {
-    let (interval, status) = (running.server.options.backups.interval?, running.backups.status());
-    let (last, started) = (status.last.map(|last| last.name.time), running.backups.started);
+    let interval = running.server.options.backups.interval?;
+    let status = running.backups.status();
+    let last = status.last.map(|last| last.name.time);
+    let started = running.backups.started;
     schedule::is_overdue(last, started, interval, Timestamp::now()).then(|| {
         format!(
             "its backup is overdue, with none since {:.0}; check that {} responds, then run {}",

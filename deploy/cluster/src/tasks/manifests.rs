@@ -29,7 +29,8 @@ const TASK: &str = "apply the manifests";
 
 pub async fn run(running: Arc<Running>) {
     let directory = running.server.options.directory().join("manifests");
-    let (mut applied, mut due) = (BTreeMap::new(), Instant::now());
+    let mut applied = BTreeMap::new();
+    let mut due = Instant::now();
     loop {
         match scan(&directory) {
             Err(error) => running.report_result(TASK, Err(error)),
@@ -82,7 +83,8 @@ fn parse(text: &[u8]) -> Result<Vec<(usize, Value)>> {
         }
         documents.last_mut().into_iter().for_each(|document| document.extend_from_slice(line));
     }
-    let (mut objects, mut number) = (Vec::new(), 0);
+    let mut objects = Vec::new();
+    let mut number = 0;
     for document in documents {
         let mut value = yaml::decode(&document).map_err(|error| anyhow!("document {}: {error}", number + 1))?.value;
         if value.is_null() {

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use crate::{server::Running, state::Phase};
 
 pub async fn sync(running: &Running) -> Result<()> {
-    let (flag, state) = (running.server.options.pod_network, running.server.state.get());
+    let flag = running.server.options.pod_network;
+    let state = running.server.state.get();
     if let Some(mode) = flag.or((state.phase == Phase::Creating).then_some(Mode::Vxlan)) {
         let conflict = write(running, mode, flag != state.pod_network)
             .await?
@@ -24,7 +25,8 @@ pub async fn sync(running: &Running) -> Result<()> {
 
 /// Stores `mode` if `overwrites` is set or the cluster is new. Returns the cluster's mode if it still differs.
 async fn write(running: &Running, mode: Mode, overwrites: bool) -> Result<Option<String>> {
-    let (client, (namespace, name)) = (&running.client, CONFIG_MAP);
+    let client = &running.client;
+    let (namespace, name) = CONFIG_MAP;
     let wanted = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name }, "data": { MODE_KEY: mode } });
     let stored = match client.get::<Value>(CONFIG_MAPS, namespace, name).await {
         Err(error) if error.is_not_found() && (overwrites || running.server.state.get().phase == Phase::Creating) => {

@@ -79,7 +79,8 @@ fn apply(running: &Running, synced: &mut Synced) -> Result<()> {
     if synced.cache_version == cache_version {
         return Ok(());
     }
-    let (secrets, prefix) = (cache.snapshot(), keys::object(cache.resource, NAMESPACE, SECRET_PREFIX));
+    let secrets = cache.snapshot();
+    let prefix = keys::object(cache.resource, NAMESPACE, SECRET_PREFIX);
     let records: Vec<_> =
         secrets.under(&keys::collection(cache.resource, NAMESPACE)).filter(|one| one.key.starts_with(&prefix)).collect();
     let record_revisions = Some(records.iter().map(|record| record.revision).collect::<Vec<_>>());

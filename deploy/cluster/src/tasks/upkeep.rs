@@ -33,7 +33,8 @@ pub async fn renew_certificates(running: Arc<Running>) {
     let server = &running.server;
     let mut listed = server.server_urls();
     loop {
-        let (requested, done) = (running.rotation.lock().clone(), server.state.get().rotation);
+        let requested = running.rotation.lock().clone();
+        let done = server.state.get().rotation;
         let rotation = requested.unwrap_or_else(|| done.clone());
         let is_due = server.validity.lock().needs_renewal(Timestamp::now());
         let servers = server.server_urls();
@@ -70,7 +71,8 @@ pub async fn sync_server_list(running: Arc<Running>, agent: Option<Arc<HttpsTran
 /// Finishes the setup of a new cluster, polls for certificate rotation requests, and keeps the server's record and its Node's
 /// role label up to date.
 pub async fn publish(running: Arc<Running>, has_node: bool, on_created: fn(&Created)) {
-    let (mut published, mut needs_label) = (None, has_node);
+    let mut published = None;
+    let mut needs_label = has_node;
     loop {
         let sync = async {
             super::pod_network::sync(&running).await?;

@@ -46,7 +46,8 @@ pub async fn run(running: &Running, api: &Handle, cancel: &CancellationToken) {
         Err(error) => return running.report_result(TASK, Err(error.into())),
     };
     let _connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
-    let (own, mut held_for) = (running.server.address(), 0_u32);
+    let own = running.server.address();
+    let mut held_for = 0_u32;
     // Remove the VIP in case a recently killed server process left it on the interface. The error is ignored, because usually the
     // address is absent.
     drop(release(&netlink, own, vip).await);

@@ -65,7 +65,8 @@ impl Load {
     pub fn start(runtime: &Handle, client: Client, namespace: &str, addresses: &[Uri]) -> Self {
         let probe = |uri: &Uri| ProbeResults { address: uri.to_string(), requests: 0, failures: Vec::new() };
         let record = Record { writes: Vec::new(), probes: addresses.iter().map(probe).collect() };
-        let (began, record) = (Instant::now(), Arc::new(Mutex::new(record)));
+        let began = Instant::now();
+        let record = Arc::new(Mutex::new(record));
         let mut tasks = vec![runtime.spawn(write_each_period(client, namespace.to_owned(), began, Arc::clone(&record)))];
         for (number, uri) in addresses.iter().enumerate() {
             tasks.push(runtime.spawn(probe_each_period(uri.clone(), number, began, Arc::clone(&record))));
@@ -104,7 +105,9 @@ async fn write_each_period(client: Client, namespace: String, began: Instant, re
     for number in 0_u64.. {
         period.tick().await;
         while under_way.try_join_next().is_some() {}
-        let (client, namespace, record) = (client.clone(), namespace.clone(), Arc::clone(&record));
+        let client = client.clone();
+        let namespace = namespace.clone();
+        let record = Arc::clone(&record);
         under_way.spawn(async move {
             let name = format!("write-{number}");
             let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
@@ -123,7 +126,8 @@ async fn probe_each_period(uri: Uri, address: usize, began: Instant, record: Arc
     loop {
         period.tick().await;
         while under_way.try_join_next().is_some() {}
-        let (uri, record) = (uri.clone(), Arc::clone(&record));
+        let uri = uri.clone();
+        let record = Arc::clone(&record);
         under_way.spawn(async move {
             let answer = tokio::time::timeout(DEADLINE, probe(&uri)).await;
             let failure = match answer {

@@ -162,7 +162,8 @@ impl Run<'_> {
 
     fn step(&mut self, step: &Step) -> Result<()> {
         self.note(&format!("{}: {}", step.nodes.join(", "), step.fault.description()));
-        let (began, failed) = (self.load.now(), self.failed());
+        let began = self.load.now();
+        let failed = self.failed();
         let begun = self.act(step, step.fault.beginning());
         if let Some((after, end)) = step.fault.end() {
             if begun.is_ok() {
@@ -244,7 +245,8 @@ impl Run<'_> {
         if let Some(first) = lost.first() {
             self.fail(&format!("{} acknowledged writes were lost, starting with {first}", lost.len()));
         }
-        let (count, left) = (record.writes.len(), record.writes.len() - lost.len());
+        let count = record.writes.len();
+        let left = record.writes.len() - lost.len();
         self.note(&format!("{count} writes acknowledged, {left} of them found; longest gap between writes {silence:.1} s"));
         for probe in &record.probes {
             self.note(&timeline::probe_summary(probe));

@@ -96,8 +96,10 @@ pub fn probe_summary(probe: &ProbeResults) -> String {
     let (Some(first), Some(last)) = (probe.failures.first(), probe.failures.last()) else {
         return format!("{}: all {} requests succeeded", probe.address, probe.requests);
     };
-    let (from, to) = (first.0.as_secs_f64(), last.0.as_secs_f64());
-    let (failed, of) = (probe.failures.len(), probe.requests);
+    let from = first.0.as_secs_f64();
+    let to = last.0.as_secs_f64();
+    let failed = probe.failures.len();
+    let of = probe.requests;
     format!("{}: {failed} of {of} requests failed, from {from:.1} s to {to:.1} s; last error: {}", probe.address, last.1)
 }
 
@@ -123,7 +125,8 @@ mod tests {
     }
 
     fn check(spoil: impl Fn(&mut Observed), lines: &[&str]) {
-        let (before, mut now) = (healthy(), healthy());
+        let before = healthy();
+        let mut now = healthy();
         spoil(&mut now);
         assert!(!has_recovered(&before, &now), "{now:?}");
         assert_eq!(changes(&before, &now), lines);

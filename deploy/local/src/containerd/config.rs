@@ -22,7 +22,8 @@ const CRI: &str = r#"plugins."io.containerd.grpc.v1.cri""#;
 /// Renders `config.toml` in version 2 of the format, which containerd 2 also accepts.
 pub fn render(root: &Path, programs: &Programs, credentials: &BTreeMap<String, RegistryAuth>) -> String {
     let path = |path: &Path| quote(&path.to_string_lossy());
-    let (root, image) = (path(root), pause::IMAGE);
+    let root = path(root);
+    let image = pause::IMAGE;
     let default = programs.runtimes.first().map_or("", |(name, _)| name);
     let template = if Path::new(NETWORK_TEMPLATE).exists() { NETWORK_TEMPLATE } else { "" };
     let mut text = format!(
@@ -68,8 +69,10 @@ default_runtime_name = "{default}"
 /// Host port mappings exclude the LoadBalancer and cluster DNS addresses, which are local to the node but belong to Services.
 pub fn network_template(spec: &ClusterSpec) -> String {
     let each = |list: &str, item: &str| ["{{range $i, $cidr := .", list, "}}{{if $i}}, {{end}}", item, "{{end}}"].concat();
-    let (ranges, routes) = (each("PodCIDRRanges", r#"[{"subnet": "{{$cidr}}"}]"#), each("Routes", r#"{"dst": "{{$cidr}}"}"#));
-    let (load_balancers, dns) = (Range { api_port: spec.port }.cidr(), spec.cluster_dns());
+    let ranges = each("PodCIDRRanges", r#"[{"subnet": "{{$cidr}}"}]"#);
+    let routes = each("Routes", r#"{"dst": "{{$cidr}}"}"#);
+    let load_balancers = Range { api_port: spec.port }.cidr();
+    let dns = spec.cluster_dns();
     format!(
         r#"{{
   "cniVersion": "0.3.1",

@@ -60,7 +60,8 @@ pub fn import(paths: &Paths, spec: &ClusterSpec, import: &Import<'_>, source: So
 }
 
 fn publish(paths: &Paths, spec: &ClusterSpec, staging: &Path, images: &[ImageRecord]) -> Result<()> {
-    let (older, time) = (archives(paths)?, jiff::Timestamp::now().as_nanosecond());
+    let older = archives(paths)?;
+    let time = jiff::Timestamp::now().as_nanosecond();
     let names: Vec<String> = images.iter().map(|image| format!("{time}{}", key(image))).collect();
     let load = || {
         for (number, name) in names.iter().enumerate() {

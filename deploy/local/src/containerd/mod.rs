@@ -98,7 +98,8 @@ impl NodeSetup {
         for (name, mut source) in self.plugins {
             // Copy the plugins instead of mounting them: containerd 1.6 searches only one directory, and CNI installers must be
             // able to replace files in it.
-            let (target, mut program) = (Path::new(config::CNI_BIN_DIR).join(&name), Vec::new());
+            let target = Path::new(config::CNI_BIN_DIR).join(&name);
+            let mut program = Vec::new();
             if !target.exists() {
                 source.read_to_end(&mut program).with_context(|| format!("read the CNI plugin {name}"))?;
                 write_atomically(&target, &program, 0o755)?;
@@ -115,7 +116,8 @@ impl NodeSetup {
 
 /// Writes containerd's configuration from the node's `registries.yaml`, and replaces this process with containerd.
 pub fn exec(paths: &Paths, node: &str) -> Result<()> {
-    let (programs, hosts) = (Programs::read(paths)?, Path::new(config::HOSTS_DIR));
+    let programs = Programs::read(paths)?;
+    let hosts = Path::new(config::HOSTS_DIR);
     let file = paths.node_etc(node).join(REGISTRIES_FILE);
     let registries = Registries::read(&file)?.for_containerd(hosts).with_context(|| file.display().to_string())?;
     if hosts.exists() {

@@ -32,7 +32,8 @@ pub struct Backends {
 
 impl Backends {
     pub fn of(paths: &Paths, spec: &ClusterSpec) -> Self {
-        let (mut nodes, servers) = (spec.nodes(), spec.server_nodes());
+        let mut nodes = spec.nodes();
+        let servers = spec.server_nodes();
         nodes.sort_by_key(|node| node.role == Role::Server);
         let addresses = |nodes: &[Node]| nodes.iter().map(|node| node.address).collect();
         let handover = servers.iter().filter_map(|node| Some((node.address, paths.handover(&node.name)?))).collect();

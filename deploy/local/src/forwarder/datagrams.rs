@@ -206,7 +206,9 @@ mod tests {
 
     #[tokio::test]
     async fn responses_are_routed_to_the_right_client() {
-        let (node, clients, stop) = (bound().await, [bound().await, bound().await], CancellationToken::new());
+        let node = bound().await;
+        let clients = [bound().await, bound().await];
+        let stop = CancellationToken::new();
         let door = UdpListener::open((Ipv4Addr::LOCALHOST, 0).into(), node.local_addr().unwrap().port(), stop.clone()).unwrap();
         let address = door.socket.local_addr().unwrap();
         let places = Backends { nodes: vec![Ipv4Addr::LOCALHOST], ..Backends::default() };
@@ -251,9 +253,14 @@ mod tests {
 
     #[tokio::test]
     async fn session_fails_over_and_demotes_unresponsive_node() {
-        let (near, client, mute, node) = (bound().await, bound().await, bound().await, bound().await);
-        let (nodes, silent) = ([&mute, &node].map(|socket| socket.local_addr().unwrap()), UnresponsiveNodes::default());
-        let (client_address, (say, receiver)) = (client.local_addr().unwrap(), mpsc::channel(PENDING_MAX));
+        let near = bound().await;
+        let client = bound().await;
+        let mute = bound().await;
+        let node = bound().await;
+        let nodes = [&mute, &node].map(|socket| socket.local_addr().unwrap());
+        let silent = UnresponsiveNodes::default();
+        let client_address = client.local_addr().unwrap();
+        let (say, receiver) = mpsc::channel(PENDING_MAX);
         let talking = tokio::spawn(session(
             Arc::new(near),
             client_address,

@@ -76,7 +76,8 @@ pub(super) async fn listen(
         return;
     }
     loop {
-        let (wanted, taken) = (served.borrow_and_update().clone(), services.borrow_and_update().all.clone());
+        let wanted = served.borrow_and_update().clone();
+        let taken = services.borrow_and_update().all.clone();
         let is_free = |address: &SocketAddr| taken.iter().all(|port| port.address != *address);
         open.retain(|port, (address, _)| wanted.contains_key(port) && is_free(address));
         for port in wanted.into_keys().filter(|port| !open.contains_key(port)).collect::<Vec<_>>() {

@@ -28,7 +28,8 @@ pub struct Probe {
 impl Probe {
     /// Creates a probe that trusts the cluster's current CAs.
     pub fn new(paths: &Paths) -> Result<Self> {
-        let (ca, identity) = (paths.pki().join("ca.crt"), credentials::supervisor(paths)?);
+        let ca = paths.pki().join("ca.crt");
+        let identity = credentials::supervisor(paths)?;
         // A new connector has no sessions, which would be resumed with the previous client certificate.
         let files = vec![ca.clone(), paths.pki().join("supervisor.key")];
         Ok(Self { connector: Reloading::new(files, move || Self::connector(&read_text(&ca)?, Arc::clone(&identity)))? })

@@ -18,7 +18,8 @@ const NO_IMAGES: &str = "the control plane is part of this binary";
 pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut KindCluster, report: &mut Report) {
     // Translate `networking` first, because the ServiceAccount issuer flags are validated against the DNS domain.
     for (name, value) in report.fields(&format!("{CLUSTER} networking"), &document["networking"]) {
-        let (field, value) = (format!("{CLUSTER} networking.{name}"), yaml::text(value));
+        let field = format!("{CLUSTER} networking.{name}");
+        let value = yaml::text(value);
         match name {
             "podSubnet" | "serviceSubnet" => networking::set_subnet(&field, &value, wanted, report),
             "dnsDomain" if names::dns_subdomain(&value).is_empty() => wanted.settings.dns_domain = value,

@@ -93,7 +93,8 @@ pub fn validate(wanted: &KindCluster, report: &mut Report) {
     ];
     for (pods, services, mask_flag, default_mask) in families {
         let (Some(pods), Some(services)) = (Cidr::parse(pods), Cidr::parse(services)) else { continue };
-        let (pod_field, service_field) = (format!("podSubnet {pods}"), format!("serviceSubnet {services}"));
+        let pod_field = format!("podSubnet {pods}");
+        let service_field = format!("serviceSubnet {services}");
         for (field, cidr) in [(&pod_field, pods), (&service_field, services)] {
             if let Some((range, purpose)) = reserved().find(|(range, _)| overlap(*range, cidr)) {
                 report.refuse(field, format!("it overlaps {range} ({purpose}); choose another range"));

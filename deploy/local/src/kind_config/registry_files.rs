@@ -120,7 +120,8 @@ impl Directory<'_> {
     /// capability.
     fn host(&self, file: &str, url: &str, fields: &Value, registries: &mut Value, report: &mut Report) -> Option<String> {
         let host = host_of(url);
-        let (mut is_pulled_from, mut has_full_path) = (true, false);
+        let mut is_pulled_from = true;
+        let mut has_full_path = false;
         for (name, value) in report.fields(file, fields) {
             let field = format!("{file}: {name} of {url}");
             match name {
@@ -157,7 +158,8 @@ impl Directory<'_> {
 
     /// Reads TLS files in Docker's `certs.d` layout, which containerd falls back to if there is no `hosts.toml`.
     fn certificates(&self, registries: &mut Value, report: &mut Report) {
-        let (names, field) = (entries(&self.path, self.mounts), self.path.display().to_string());
+        let names = entries(&self.path, self.mounts);
+        let field = self.path.display().to_string();
         for (extension, key) in [(".crt", "ca_file"), (".cert", "cert_file"), (".key", "key_file")] {
             match names.iter().filter(|name| name.ends_with(extension)).collect::<Vec<_>>().as_slice() {
                 [] => {}

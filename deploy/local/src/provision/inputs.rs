@@ -89,7 +89,8 @@ pub(super) fn stored_spec(paths: &Paths) -> Result<Option<ClusterSpec>> {
 
 /// Fails if the requested spec is incompatible with the existing cluster.
 pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &ClusterSpec) -> Result<()> {
-    let (name, differences) = (&stored.name, stored.differences(requested));
+    let name = &stored.name;
+    let differences = stored.differences(requested);
     if !differences.is_empty() {
         bail!(
             "cluster {name} exists with {}. `kontiki up --name {name}` starts it as it is and `kontiki down --name {name}` \

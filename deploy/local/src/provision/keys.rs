@@ -41,7 +41,8 @@ impl Keys {
 }
 
 fn service_account_files(directory: &Path) -> Result<(String, String)> {
-    let (private, public) = (directory.join("service-account.key"), directory.join("service-account.pub"));
+    let private = directory.join("service-account.key");
+    let public = directory.join("service-account.pub");
     if !private.exists() {
         let (key, public_key) = service_account_key()?;
         write_atomically(&public, public_key.as_bytes(), PUBLIC)?;

@@ -98,7 +98,8 @@ pub(super) fn check_kept(paths: &Paths, node: &str, sources: &RegistrySources) -
 /// changed.
 pub(super) fn provision(paths: &Paths, node: &str, sources: Option<&RegistrySources>) -> Result<()> {
     let [file, kind_file, flag_file] = files(&paths.node_etc(node));
-    let (current, stored_kind) = (read_optional(&file)?, read_optional(&kind_file)?.unwrap_or_default());
+    let current = read_optional(&file)?;
+    let stored_kind = read_optional(&kind_file)?.unwrap_or_default();
     let given_kind = sources.and_then(|sources| sources.kind.as_ref()).map(|nodes| nodes.get(node));
     let given_flag = sources.and_then(|sources| sources.flag.as_ref());
     for (name, contents) in given_kind.flatten().into_iter().chain(given_flag).flat_map(|source| &source.tls_files) {
@@ -205,7 +206,8 @@ mod tests {
 
     #[test]
     fn a_node_has_its_own_copy_of_tls_files() {
-        let (user, state) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let user = tempfile::tempdir().unwrap();
+        let state = tempfile::tempdir().unwrap();
         kontiki_pki::Authority::read_or_generate(user.path(), "ca", "registry").unwrap();
         let file = user.path().join("registries.yaml");
         fs::write(&file, "configs: {a.test: {tls: {ca_file: ca.crt}}}").unwrap();

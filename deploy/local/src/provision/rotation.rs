@@ -53,7 +53,8 @@ pub(crate) fn sync(paths: &Paths, spec: &ClusterSpec, synced: &mut Vec<Option<St
     collect(paths, spec, &held)?;
     // A kubeconfig that cannot be written is not retried, because waiting for its lock would stall the supervisor.
     *synced = current;
-    let (ca, admin) = (read_text(&paths.pki().join("ca.crt"))?, Pair::read(&paths.pki(), "admin")?);
+    let ca = read_text(&paths.pki().join("ca.crt"))?;
+    let admin = Pair::read(&paths.pki(), "admin")?;
     kubeconfig::refresh(&kubeconfig::default_path()?, &spec.context(), &ca, &admin)
         .context("update the kubeconfig; run `kontiki up`")
 }
@@ -96,7 +97,8 @@ fn first_block(bundle: &str) -> Result<Pem> {
 
 /// Whether the key belongs to the first certificate. It does not while only one of the two files has been replaced.
 fn has_own_key(pair: &Pair) -> Result<bool> {
-    let (block, key) = (first_block(&pair.certificate)?, KeyPair::from_pem(&pair.key)?);
+    let block = first_block(&pair.certificate)?;
+    let key = KeyPair::from_pem(&pair.key)?;
     let certificate = block.parse_x509()?;
     Ok(certificate.public_key().subject_public_key.data[..] == *key.der_bytes())
 }
@@ -105,8 +107,10 @@ fn has_own_key(pair: &Pair) -> Result<bool> {
 /// revocation depends.
 fn reissue(pki: &Path, name: &str, ca: &Authority) -> Result<()> {
     let pair = Pair::read(pki, name)?;
-    let (own, of_ca) = (first_block(&pair.certificate)?, first_block(ca.certificate())?);
-    let (old, issuer) = (own.parse_x509()?, of_ca.parse_x509()?);
+    let own = first_block(&pair.certificate)?;
+    let of_ca = first_block(ca.certificate())?;
+    let old = own.parse_x509()?;
+    let issuer = of_ca.parse_x509()?;
     if old.verify_signature(Some(issuer.public_key())).is_ok() && has_own_key(&pair).unwrap_or(false) {
         return Ok(());
     }
@@ -129,7 +133,8 @@ mod tests {
     fn host_follows_the_latest_consistent_ca_of_the_servers() {
         let directory = tempfile::tempdir().unwrap();
         let [host, ahead, behind] = ["host", "ahead", "behind"].map(|name| directory.path().join(name));
-        let (old, new) = (Keys::read_or_generate(&host).unwrap().cluster, Authority::generate("kubernetes").unwrap());
+        let old = Keys::read_or_generate(&host).unwrap().cluster;
+        let new = Authority::generate("kubernetes").unwrap();
         Pair::read(&host, "ca").unwrap().write(&behind, "ca").unwrap();
         fs::File::open(behind.join("ca.crt")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
         let certificate = |name: &str| Pair::read(&host, name).unwrap().certificate;

@@ -29,7 +29,8 @@ pub(super) async fn serve(paths: &Paths, node: &Node, port: u16) -> Result<()> {
             connections.join_next().await;
         }
         let (stream, _) = listener.accept().await.context("accept a connection")?;
-        let (acceptor, name) = (acceptor.clone(), node.name.clone());
+        let acceptor = acceptor.clone();
+        let name = node.name.clone();
         connections.spawn(tokio::time::timeout(TIMEOUT, async move {
             let stream = TokioIo::new(acceptor.accept(stream).await?);
             let service = service_fn(|request| std::future::ready(Ok::<_, Infallible>(respond(&request, &name))));

@@ -81,7 +81,8 @@ impl ClusterSpec {
     /// Adds a node with the lowest free number of its role. Returns the new spec and the node.
     pub fn with_node(&self, role: Role) -> Result<(Self, Node)> {
         self.check_changeable()?;
-        let (mut nodes, limit) = (self.nodes(), if role == Role::Server { SERVERS_MAX } else { AGENTS_MAX });
+        let mut nodes = self.nodes();
+        let limit = if role == Role::Server { SERVERS_MAX } else { AGENTS_MAX };
         let node = (1..=limit).map(|number| self.numbered(role, number)).find(|node| !nodes.contains(node));
         let node = node.with_context(|| format!("cluster {} has {limit} nodes of this role, which is the limit", self.name))?;
         nodes.push(node.clone());
@@ -104,7 +105,8 @@ impl ClusterSpec {
         self.check_changeable()?;
         let node = self.free_agents().into_iter().find(|node| node.name == name);
         let node = node.with_context(|| format!("the name {name} is taken, or the cluster has reached --max-agents"))?;
-        let (mut spec, mut nodes) = (self.clone(), [self.nodes(), vec![node.clone()]].concat());
+        let mut spec = self.clone();
+        let mut nodes = [self.nodes(), vec![node.clone()]].concat();
         nodes.sort_by_key(|node| node.address);
         spec.members = Some(nodes);
         spec.autoscaled.insert(node.name.clone());
@@ -153,7 +155,8 @@ mod tests {
     #[test]
     fn added_node_inherits_only_read_only_and_flag_mounts() {
         let mount = |to: &str, read_only| Mount { from: "/host".into(), to: to.into(), read_only, receives_mounts: false };
-        let (policy, certificates) = (mount("/etc/policy", false), mount("/certs", true));
+        let policy = mount("/etc/policy", false);
+        let certificates = mount("/certs", true);
         let mounts = vec![policy.clone(), certificates.clone(), mount("/data", false)];
         let mut spec = ClusterSpec::new("c", 1, 0, 1);
         spec.extras.insert("server-1".into(), Extras { mounts, ..Extras::default() });

@@ -95,7 +95,8 @@ impl ClusterSpec {
         if self.runtime != requested.runtime {
             found.push(format!("--runtime {}, not {}", self.runtime, requested.runtime));
         }
-        let (stored, new) = (&self.settings, &requested.settings);
+        let stored = &self.settings;
+        let new = &requested.settings;
         let lists = [
             ("dnsSearch domains", stored.dns_search != new.dns_search),
             ("certSANs or --tls-san", stored.cert_sans != new.cert_sans),
@@ -103,7 +104,8 @@ impl ClusterSpec {
         ];
         found.extend(lists.iter().filter(|(_, differs)| *differs).map(|(name, _)| format!("other {name}")));
         for node in self.extras.keys().chain(requested.extras.keys()).collect::<BTreeSet<_>>() {
-            let (stored, new) = (self.extras(node), requested.extras(node));
+            let stored = self.extras(node);
+            let new = requested.extras(node);
             let parts = [
                 ("labels", stored.labels != new.labels),
                 ("mounts", stored.mounts != new.mounts),

@@ -30,7 +30,8 @@ fn initial_cluster_names_every_server() {
 
 #[test]
 fn single_node_has_control_plane_label_but_no_taint() {
-    let (single, pair) = (spec(1, 0), spec(1, 1));
+    let single = spec(1, 0);
+    let pair = spec(1, 1);
     let server = &single.nodes()[0];
     assert!(single.taints(server).is_empty());
     assert_eq!(single.labels(server).into_keys().collect::<Vec<_>>(), [CONTROL_PLANE]);

@@ -54,7 +54,8 @@ pub(super) struct Detection {
 impl Detection {
     /// Runs the detector in the background until `cancel`.
     pub fn start(self, options: &Options, cancel: &CancellationToken) -> Result<()> {
-        let (members, (sender, verdicts)) = (watch::Sender::default(), watch::channel(None));
+        let members = watch::Sender::default();
+        let (sender, verdicts) = watch::channel(None);
         let detector = detector::Options {
             members: members.subscribe(),
             has_pods: self.has_pods.clone(),
@@ -87,11 +88,13 @@ impl Detection {
         mut verdicts: watch::Receiver<Option<Verdicts>>,
         report: watch::Sender<Option<Report>>,
     ) {
-        let (mut targets, mut deleted) = (self.pod_network.targets.subscribe(), BTreeMap::new());
+        let mut targets = self.pod_network.targets.subscribe();
+        let mut deleted = BTreeMap::new();
         loop {
             let current = verdicts.borrow().clone();
             if let Some(targets) = &*targets.borrow() {
-                let (peers, mtu) = (targets.peers.keys().copied().collect(), targets.mtu.unwrap_or(MTU_MIN) as usize);
+                let peers = targets.peers.keys().copied().collect();
+                let mtu = targets.mtu.unwrap_or(MTU_MIN) as usize;
                 publish(&members, Some(Members { own: targets.own, peers, mtu }));
                 if let Some(verdicts) = current.as_ref().filter(|_| report.borrow().is_some()) {
                     deleted = deleted_nodes(targets, &avoided, &deleted, Instant::now());

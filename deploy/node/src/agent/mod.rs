@@ -87,7 +87,9 @@ pub async fn run_with(
     let client_ca = configuration.client_ca.clone().unwrap_or_else(|| options.ca.clone());
     let image_credentials = credential_providers(options.credential_providers.as_ref())?;
     let client = Client::new(transport.clone(), &client::user_agent("kubelet"));
-    let (pod_network, health, reserved) = (routes::State::default(), NodeHealth::default(), ports::reserved(&options));
+    let pod_network = routes::State::default();
+    let health = NodeHealth::default();
+    let reserved = ports::reserved(&options);
     let hierarchies = Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies")?;
     let checkpoints = checkpoint_directory(&options.data_dir);
     for directory in [&options.data_dir, &options.run_dir, &checkpoints] {
@@ -96,7 +98,8 @@ pub async fn run_with(
     files::restrict(&options.data_dir);
     files::restrict(&checkpoints);
     let port_owners = kontiki_proxy::ports::Ports::load(&checkpoints);
-    let (failures, unreachable) = (Failures::default(), watch::Sender::default());
+    let failures = Failures::default();
+    let unreachable = watch::Sender::default();
     let detection = detection::Detection {
         client: client.clone(),
         transport,
@@ -187,7 +190,9 @@ pub async fn run_with(
     if let (Some(range), Some(IpAddr::V4(address))) = (options.loopback_load_balancers, options.node_ips.first()) {
         tokio::spawn(range.route_from_node(*address));
     }
-    let (name, addresses, flushes) = (options.node_name, options.node_ips, kontiki_proxy::flushes::watch());
+    let name = options.node_name;
+    let addresses = options.node_ips;
+    let flushes = kontiki_proxy::flushes::watch();
     let routes = routes::Options { client, name, addresses, programs_routes, flushes, checkpoints, state: pod_network };
     run_parts(kubelet, proxy, routes, cancel).await
 }

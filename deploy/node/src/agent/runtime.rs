@@ -82,7 +82,8 @@ pub(super) async fn start(
     {
         tracing::warn!(kept = %kept.display(), "the node does not use the built-in pod network, nor the plugins appended to it");
     }
-    let (file, sandboxes) = (endpoint_file(&options.run_dir), options.run_dir.join("sandboxes"));
+    let file = endpoint_file(&options.run_dir);
+    let sandboxes = options.run_dir.join("sandboxes");
     let Some(endpoint) = configuration.runtime_endpoint.clone() else {
         if let Ok(previous) = fs::read_to_string(&file) {
             bail!("pods may still run on {previous}: reboot, or remove them and delete {}", file.display());

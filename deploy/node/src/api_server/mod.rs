@@ -101,7 +101,8 @@ impl Options {
         let own = SniResolver { usual: reloading_certificate(&self.certificate)?, others: named.collect::<Result<_>>()? };
         let proxies = self.front_proxy.as_ref().map(|(authority, ..)| authority.clone()).zip(front_proxy.clone());
         let authorities = CaFiles { users: self.client_ca.clone(), front_proxy: proxies };
-        let (only_tls13, cipher_suites) = (self.settings.only_tls13, self.settings.cipher_suites.clone());
+        let only_tls13 = self.settings.only_tls13;
+        let cipher_suites = self.settings.cipher_suites.clone();
         let tls = ReloadingTls::new(authorities, Serving { resolver: Arc::new(own), only_tls13, cipher_suites })
             .context("configure the API server's TLS")?;
         let trust = Trust {

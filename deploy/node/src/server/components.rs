@@ -132,7 +132,8 @@ impl Components {
             .map(|controllers| controllers.connect(client("system:kube-controller-manager"), self.identity.clone()));
         let scheduler =
             self.has_scheduler.then(|| kontiki_scheduler::Options::new(client("system:kube-scheduler"), self.identity));
-        let (api_server, cancel) = (api_server.clone(), cancel.clone());
+        let api_server = api_server.clone();
+        let cancel = cancel.clone();
         tokio::spawn(async move {
             // Until the bootstrap RBAC roles exist, a request for a Lease is denied and retried only after a backoff.
             if cancel.run_until_cancelled(api_server.bootstrapped()).await.is_none() {

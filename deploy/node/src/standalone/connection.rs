@@ -110,7 +110,8 @@ impl Connection {
 #[async_trait]
 impl Transport for Connection {
     async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Error> {
-        let (is_read, uri) = (request.method() == Method::GET, request.uri().clone());
+        let is_read = request.method() == Method::GET;
+        let uri = request.uri().clone();
         let transport = Arc::clone(&self.transport.recent().lock());
         let result = transport.send(request).await;
         let status = result.as_ref().ok().map(Response::status);

@@ -107,7 +107,9 @@ impl Endpoints {
         let stream = timeout(READ_TIMEOUT, tls.accept(stream)).await??;
         let user = access::certificate_user(stream.get_ref().1);
         let service = service_fn(move |request: Request<Incoming>| {
-            let (endpoints, user, (head, _)) = (Arc::clone(&self), user.clone(), request.into_parts());
+            let endpoints = Arc::clone(&self);
+            let user = user.clone();
+            let (head, _) = request.into_parts();
             async move { Ok::<_, Infallible>(endpoints.respond(head.uri.path(), user, &head.headers).await) }
         });
         let mut http = http1::Builder::new();

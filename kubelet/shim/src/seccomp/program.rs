@@ -134,7 +134,9 @@ fn ranges(profile: &Profile) -> Vec<Range> {
 fn search(ranges: &[Range]) -> Option<Vec<sock_filter>> {
     let [range] = ranges else {
         let (low, high) = ranges.split_at(ranges.len() / 2);
-        let (from, low, high) = (high.first()?.from, search(low)?, search(high)?);
+        let from = high.first()?.from;
+        let low = search(low)?;
+        let high = search(high)?;
         // A conditional jump can skip at most 255 instructions.
         let mut code = vec![
             sock_filter { code: JUMP_GREATER_OR_EQUAL, jt: 0, jf: 1, k: from },
@@ -221,7 +223,8 @@ fn compare(condition: Condition) -> Vec<(sock_filter, JumpTarget, JumpTarget)> {
         Comparison::Less(value) => order(value, JUMP_GREATER_OR_EQUAL, JumpTarget::False, JumpTarget::True),
         Comparison::LessOrEqual(value) => order(value, JUMP_GREATER, JumpTarget::False, JumpTarget::True),
         Comparison::Masked { mask, value } => {
-            let ((high_mask, low_mask), (high_half, low_half)) = (halves(mask), halves(value));
+            let (high_mask, low_mask) = halves(mask);
+            let (high_half, low_half) = halves(value);
             let and = |mask| (instruction(AND, mask), JumpTarget::Next, JumpTarget::Next);
             vec![
                 load(low + 4),

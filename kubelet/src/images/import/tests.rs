@@ -113,7 +113,8 @@ fn compressed_archives_are_read_from_files_and_streams() {
     for compress in formats {
         // Parallel compressors concatenate streams.
         let bytes: Vec<u8> = docker_archive().chunks(2000).flat_map(compress).collect();
-        let (from_file, from_stream) = (Node::new(), Node::new());
+        let from_file = Node::new();
+        let from_stream = Node::new();
         let error = from_file.import(&bytes[..bytes.len() / 2 - 7]).unwrap_err().to_string();
         assert!(error.contains("truncated"), "{error}");
         from_file.import(&bytes).unwrap();
@@ -142,8 +143,11 @@ fn repeated_layers_may_be_links_in_any_order() {
 #[test]
 #[ignore = "needs root"]
 fn the_native_platform_of_an_index_is_selected() {
-    let (mut layout, native) = (Layout::default(), Platform::native_architecture());
-    let (foreign, own, absent) = (layout.image("s390x"), layout.image(native), Layout::default().image("riscv64"));
+    let mut layout = Layout::default();
+    let native = Platform::native_architecture();
+    let foreign = layout.image("s390x");
+    let own = layout.image(native);
+    let absent = Layout::default().image("riscv64");
     let statement = layout.blob("in-toto+json", b"{}".to_vec());
     let attestation = json!({"config": layout.blob("oci.image.config.v1+json", b"{ }".to_vec()), "layers": [statement]});
     let attestation = layout.blob("oci.image.manifest.v1+json", attestation.to_string().into());
@@ -185,7 +189,8 @@ fn oci_layout_with_docker_manifest_gets_its_repo_tags() {
 #[ignore = "needs root"]
 fn foreign_and_unnamed_images_are_imported_with_a_warning() {
     let mut layout = Layout::default();
-    let (foreign, own) = (layout.image("s390x"), layout.image(Platform::native_architecture()));
+    let foreign = layout.image("s390x");
+    let own = layout.image(Platform::native_architecture());
     for (manifest, warning) in [(named(&foreign, "app:1"), "linux/s390x"), (named(&own, "latest"), "--tag"), (own, "has no name")]
     {
         let node = Node::new();
@@ -199,7 +204,8 @@ fn foreign_and_unnamed_images_are_imported_with_a_warning() {
 #[ignore = "needs root"]
 fn file_under_a_symlinked_directory_is_stored_at_the_link_target() {
     let base = Tar::new().file("usr/bin/sh", b"shell").symlink("bin", "usr/bin").finish();
-    let (layer, node) = (archive(&[("bin/tool", b"tool")]), Node::new());
+    let layer = archive(&[("bin/tool", b"tool")]);
+    let node = Node::new();
     let manifest = br#"[{"Config":"c.json","RepoTags":["tool:1"],"Layers":["base.tar","layer.tar"]}]"#;
     let config = config("", &[&base, &layer]);
     node.import(&archive(&[("c.json", &config), ("base.tar", &base), ("layer.tar", &layer), ("manifest.json", manifest)]))
@@ -214,7 +220,8 @@ fn file_under_a_symlinked_directory_is_stored_at_the_link_target() {
 #[test]
 #[ignore = "needs root"]
 fn stream_is_imported_into_all_stores_and_digest_mismatch_is_rejected() {
-    let (layer, false_layer) = (archive(&[("hello", b"world")]), archive(&[("hello", b"other")]));
+    let layer = archive(&[("hello", b"world")]);
+    let false_layer = archive(&[("hello", b"other")]);
     let nodes = [(); 4].map(|()| Node::new());
     let stores = nodes.each_ref().map(|node| Arc::clone(&node.store));
     let import = |stores: &[Arc<ImageStore>], file: &[u8]| {
@@ -229,7 +236,8 @@ fn stream_is_imported_into_all_stores_and_digest_mismatch_is_rejected() {
 #[test]
 fn invalid_archives_are_rejected() {
     let mut layout = Layout::default();
-    let (image, absent) = (layout.image("amd64"), Layout::default().image("arm64"));
+    let image = layout.image("amd64");
+    let absent = Layout::default().image("arm64");
     let cases = [
         (Vec::new(), "it is empty"),
         (b"FROM busybox\n".repeat(100), "expected a tar file"),

@@ -43,8 +43,10 @@ fn add(store: &Arc<ImageStore>, id: &str, layers: &[&[u8]]) -> io::Result<Arc<Im
 #[ignore = "needs root"]
 fn a_layer_is_stored_once_and_freed_with_its_last_image() {
     let cluster = Cluster::new();
-    let (a, b) = (cluster.node("a"), cluster.node("b"));
-    let (base, top) = (archive(&[("base", b"1")]), archive(&[("top", b"2")]));
+    let a = cluster.node("a");
+    let b = cluster.node("b");
+    let base = archive(&[("base", b"1")]);
+    let top = archive(&[("top", b"2")]);
     add(&a, "one", &[&base, &top]).unwrap();
     assert!(b.find("one").is_none(), "records are per node");
     add(&b, "two", &[&base]).unwrap();
@@ -65,7 +67,8 @@ fn a_layer_is_stored_once_and_freed_with_its_last_image() {
 #[ignore = "needs root"]
 fn concurrent_pulls_unpack_a_layer_once() {
     let cluster = Cluster::new();
-    let (layer, read) = (archive(&[("file", &[7; 1 << 20])]), AtomicUsize::new(0));
+    let layer = archive(&[("file", &[7; 1 << 20])]);
+    let read = AtomicUsize::new(0);
     let pulls = ["a", "b", "c"].map(|node| Ingest::new(&cluster.node(node), vec![digest(&layer)]));
     std::thread::scope(|scope| {
         for pull in &pulls {
@@ -80,9 +83,11 @@ fn concurrent_pulls_unpack_a_layer_once() {
 #[ignore = "needs root"]
 fn killed_or_paused_node_does_not_block_unpacking() {
     let cluster = Cluster::new();
-    let (node, layer) = (cluster.node("a"), archive(&[("file", b"whole")]));
+    let node = cluster.node("a");
+    let layer = archive(&[("file", b"whole")]);
     // Simulate a killed process: an unlocked staging directory with a lease, and a layer that was never synced.
-    let (staging, unsynced) = (cluster.path("shared/downloads/killed"), node.layer(&digest(&layer)));
+    let staging = cluster.path("shared/downloads/killed");
+    let unsynced = node.layer(&digest(&layer));
     fs::create_dir_all(staging.join("half")).unwrap();
     fs::write(staging.join("1.lease"), digest(&layer)).unwrap();
     fs::create_dir(&unsynced).unwrap();
@@ -100,7 +105,8 @@ fn killed_or_paused_node_does_not_block_unpacking() {
 #[ignore = "needs root"]
 fn enabling_sharing_keeps_existing_layers_in_place() {
     let cluster = Cluster::new();
-    let (old, new) = (archive(&[("old", b"1")]), archive(&[("new", b"2")]));
+    let old = archive(&[("old", b"1")]);
+    let new = archive(&[("new", b"2")]);
     // Create a store in the on-disk format of the first release.
     let own = cluster.path("a/layers").join(file_name(&digest(&old)));
     fs::create_dir_all(&own).unwrap();

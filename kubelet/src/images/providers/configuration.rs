@@ -120,8 +120,8 @@ fn validate(provider: &Provider) -> Vec<String> {
     if attributes.service_account_token_audience.is_empty() {
         wrong("serviceAccountTokenAudience is required");
     }
-    let (required, optional) =
-        (&attributes.required_service_account_annotation_keys, &attributes.optional_service_account_annotation_keys);
+    let required = &attributes.required_service_account_annotation_keys;
+    let optional = &attributes.optional_service_account_annotation_keys;
     if !attributes.require_service_account && !required.is_empty() {
         wrong("requireServiceAccount cannot be false when requiredServiceAccountAnnotationKeys is set");
     }

@@ -28,7 +28,8 @@ fn mirrors(hosts: &[&str]) -> String {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn an_image_is_found_by_the_digest_of_its_index() {
-    let (image, node) = (Image::new(&["a", "b"]), Node::new(""));
+    let image = Image::new(&["a", "b"]);
+    let node = Node::new("");
     let server = image.serve(|_, reply| reply).await;
     let name = format!("{}/x@{}", server.host, image.index);
     for reference in [name.clone(), format!("{}/x:1", server.host)] {
@@ -42,7 +43,8 @@ async fn an_image_is_found_by_the_digest_of_its_index() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn an_image_is_invisible_until_its_access_is_recorded() {
-    let (image, node) = (Image::new(&["a"]), Node::new(""));
+    let image = Image::new(&["a"]);
+    let node = Node::new("");
     let name = format!("{}/x:1", image.serve(|_, reply| reply).await.host);
     let reject = |id: &str| {
         assert!(id == image.id && node.store.find(&name).is_none());
@@ -73,7 +75,8 @@ async fn failed_pull_leaves_no_files() {
 
 #[tokio::test]
 async fn missing_image_error_matches_containerd() {
-    let (server, (_socket, closed)) = (Server::start(|_| Reply::status(404)).await, closed_port());
+    let server = Server::start(|_| Reply::status(404)).await;
+    let (_socket, closed) = closed_port();
     let name = format!("{}/team/app:1", server.host);
     let expected =
         format!("failed to pull and unpack image \"{name}\": failed to resolve reference \"{name}\": {name}: not found");
@@ -85,11 +88,14 @@ async fn missing_image_error_matches_containerd() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn three_layers_are_downloaded_at_a_time_and_each_once() {
-    let (image, gate) = (Image::new(&["a", "b", "a", "c", "d", "e"]), Arc::new(Semaphore::new(0)));
-    let (layers, held) = (image.layers.clone(), Arc::clone(&gate));
+    let image = Image::new(&["a", "b", "a", "c", "d", "e"]);
+    let gate = Arc::new(Semaphore::new(0));
+    let layers = image.layers.clone();
+    let held = Arc::clone(&gate);
     let hold =
         move |call: &Call, reply| Reply { gate: layers.contains(&call.name().to_owned()).then(|| Arc::clone(&held)), ..reply };
-    let (server, node) = (image.serve(hold).await, Node::new(""));
+    let server = image.serve(hold).await;
+    let node = Node::new("");
     let requested = || server.calls("/blobs/").iter().filter(|call| call.name() != image.id).count();
     let release = async {
         for expected in [3, 4, 5] {
@@ -105,7 +111,9 @@ async fn three_layers_are_downloaded_at_a_time_and_each_once() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn concurrent_pulls_share_a_layer() {
-    let (first, second, node) = (Image::new(&["base", "a"]), Image::new(&["base", "b"]), Node::new(""));
+    let first = Image::new(&["base", "a"]);
+    let second = Image::new(&["base", "b"]);
+    let node = Node::new("");
     let other = second.clone();
     let server = first.serve(move |call, reply| if call.target.starts_with("/v2/b/") { other.reply(call) } else { reply }).await;
     let [a, b] = ["a", "b"].map(|name| format!("{}/{name}", server.host));
@@ -117,7 +125,8 @@ async fn concurrent_pulls_share_a_layer() {
 #[ignore = "needs root"]
 async fn repull_of_unchanged_tag_sends_only_one_head_request() {
     let (old, new, node) = (Image::new(&["a"]), Image::new(&["a", "b"]), Node::new(""));
-    let (moved, is_moved) = (new.clone(), Arc::new(std::sync::OnceLock::new()));
+    let moved = new.clone();
+    let is_moved = Arc::new(std::sync::OnceLock::new());
     let switch = Arc::clone(&is_moved);
     let server = old.serve(move |call, reply| if switch.get().is_some() { moved.reply(call) } else { reply }).await;
     node.pull(&server.host, None).await.unwrap();
@@ -132,7 +141,8 @@ async fn repull_of_unchanged_tag_sends_only_one_head_request() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn the_manifest_and_each_blob_fall_back_to_the_next_endpoint() {
-    let (image, (_socket, closed)) = (Image::new(&["a", "b", "c"]), closed_port());
+    let image = Image::new(&["a", "b", "c"]);
+    let (_socket, closed) = closed_port();
     let failing = Server::start(|_| Reply::status(500)).await;
     let layers = image.layers.clone();
     let damaged = move |call: &Call, reply: Reply| match layers.iter().position(|layer| layer == call.name()) {
@@ -140,7 +150,8 @@ async fn the_manifest_and_each_blob_fall_back_to_the_next_endpoint() {
         Some(1) => Reply::ok(vec![1; reply.body.len()]),
         _ => reply,
     };
-    let (partial, upstream) = (image.serve(damaged).await, image.serve(|_, reply| reply).await);
+    let partial = image.serve(damaged).await;
+    let upstream = image.serve(|_, reply| reply).await;
     let node = Node::new(&mirrors(&[&closed, &failing.host, &partial.host]));
     assert_eq!(node.pull(&upstream.host, None).await, Ok(image.id));
     let fetched: BTreeSet<String> = upstream.calls("").iter().map(|call| call.name().to_owned()).collect();
@@ -151,7 +162,8 @@ async fn the_manifest_and_each_blob_fall_back_to_the_next_endpoint() {
 #[ignore = "needs root"]
 async fn mirror_request_uses_endpoint_path_rewritten_name_and_ns_parameter() {
     let image = Image::new(&["a"]);
-    let (mirror, upstream) = (Server::start(|_| Reply::status(404)).await, image.serve(|_, reply| reply).await);
+    let mirror = Server::start(|_| Reply::status(404)).await;
+    let upstream = image.serve(|_, reply| reply).await;
     let rewrite = "rewrite: {'^team/(.*)': copies/$1}";
     let node = Node::new(&format!("mirrors: {{'{}': {{endpoint: ['{}/v2/cache/'], {rewrite}}}}}", upstream.host, mirror.host));
     assert_eq!(node.pull(&upstream.host, None).await, Ok(image.id));

@@ -11,7 +11,8 @@ impl Registries {
     /// Returns an equivalent `registries.yaml`, and the path and contents of each TLS file that it references. The paths are
     /// `directory` joined with a file name. Both the text and the files can contain secrets.
     pub fn bundle(&self, directory: &Path) -> (String, Vec<(PathBuf, Vec<u8>)>) {
-        let (mut configs, mut files) = (Mapping::new(), Vec::new());
+        let mut configs = Mapping::new();
+        let mut files = Vec::new();
         for (index, (host, config)) in self.configs.iter().enumerate() {
             let mut tls = Mapping::new();
             if let Some(settings) = &config.tls {

@@ -185,7 +185,8 @@ fn merge_prefers_entries_of_the_added_configuration() {
 
 #[test]
 fn a_bundle_needs_none_of_the_original_files() {
-    let (source, target) = (tls_files(), tempfile::tempdir().unwrap());
+    let source = tls_files();
+    let target = tempfile::tempdir().unwrap();
     let text = r#"
         mirrors: {r.test: {endpoint: ["u:p@m.test/v2/p", n.test], rewrite: {"^z": "", "^.": "1.0"}}, quay.io: , "*": {endpoint: m.test}}
         configs:

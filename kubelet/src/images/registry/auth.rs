@@ -75,7 +75,8 @@ impl Authorizer {
     }
 
     async fn obtain(&self, transport: &Transport<'_>, challenge: Challenge) -> Result<Option<Grant>, RegistryError> {
-        let (started, token) = (Instant::now(), &self.credentials.registry_token);
+        let started = Instant::now();
+        let token = &self.credentials.registry_token;
         let (header, lifetime) = match (&challenge, self.basic()?) {
             (Challenge::Basic, Some(basic)) => (basic, None),
             _ if !token.is_empty() => (sensitive(&format!("Bearer {token}"))?, None),

@@ -29,7 +29,8 @@ impl Challenge {
 
     /// Returns the header's Bearer challenge if it has one, otherwise Basic.
     fn select(header: &str) -> Self {
-        let (mut bearer, mut is_in_bearer) = (None, false);
+        let mut bearer = None;
+        let mut is_in_bearer = false;
         let mut rest = header;
         loop {
             rest = rest.trim_start_matches([' ', '\t', ',']);
@@ -61,7 +62,8 @@ fn parameter_value(text: &str) -> (String, &str) {
         let (value, rest) = text.split_once(',').unwrap_or((text, ""));
         return (value.trim_end().to_owned(), rest);
     };
-    let (mut value, mut characters) = (String::new(), quoted.chars());
+    let mut value = String::new();
+    let mut characters = quoted.chars();
     while let Some(character) = characters.next() {
         match character {
             '"' => break,

@@ -33,7 +33,8 @@ impl Registry<'_> {
         out: &mut W,
     ) -> Result<(), RegistryError> {
         let mut download = Download { blob, out, received: 0, hasher: Hasher::like(&blob.digest) };
-        let (mut backoff, mut supports_ranges) = (BACKOFF.iter(), true);
+        let mut backoff = BACKOFF.iter();
+        let mut supports_ranges = true;
         loop {
             let before = download.received;
             let offset = if supports_ranges { before } else { 0 };

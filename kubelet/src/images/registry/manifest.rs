@@ -61,7 +61,8 @@ impl Registry<'_> {
 
     /// Fetches the manifest for this machine's platform. Each document requested by digest is verified against that digest.
     pub async fn manifest(&self, reference: &str) -> Result<Manifest, RegistryError> {
-        let (mut reference, mut digests) = (reference.to_owned(), Vec::new());
+        let mut reference = reference.to_owned();
+        let mut digests = Vec::new();
         for _ in 0..=NESTING_MAX {
             let body = self.manifest_body(&reference).await?;
             let mut hasher = Hasher::like(&reference);
@@ -102,10 +103,12 @@ fn accept() -> HeaderMap {
 }
 
 fn select(entries: &[Descriptor]) -> Result<&Descriptor, RegistryError> {
-    let (platforms, supported) = (entries.iter().map(|entry| entry.platform.as_ref()), platform::supported());
+    let platforms = entries.iter().map(|entry| entry.platform.as_ref());
+    let supported = platform::supported();
     platform::select(platforms.clone(), &supported).map(|index| &entries[index]).ok_or_else(|| {
         let offered: Vec<String> = platforms.flatten().take(LISTED_MAX).map(Platform::to_string).collect();
-        let (own, offered) = (&supported[0], offered.join(", "));
+        let own = &supported[0];
+        let offered = offered.join(", ");
         RegistryError::Invalid(format!("no match for platform in manifest: the node is {own}, the image has [{offered}]"))
     })
 }

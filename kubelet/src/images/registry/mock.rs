@@ -93,11 +93,14 @@ impl Server {
     pub async fn start_with(tls: Option<ServerConfig>, handler: impl Fn(&Call) -> Reply + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = Self { host: listener.local_addr().unwrap().to_string(), calls: Arc::default() };
-        let (calls, handler): (_, Arc<Handler>) = (Arc::clone(&server.calls), Arc::new(handler));
+        let calls: _ = Arc::clone(&server.calls);
+        let handler: Arc<Handler> = Arc::new(handler);
         let tls = tls.map(|config| TlsAcceptor::from(Arc::new(config)));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (calls, handler, tls) = (Arc::clone(&calls), Arc::clone(&handler), tls.clone());
+                let calls = Arc::clone(&calls);
+                let handler = Arc::clone(&handler);
+                let tls = tls.clone();
                 tokio::spawn(async move {
                     match tls {
                         Some(tls) => serve(tls.accept(stream).await?, &calls, &*handler).await,

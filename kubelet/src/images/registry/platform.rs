@@ -21,8 +21,8 @@ impl Platform {
 
     /// The canonical spelling, as in containerd: an architecture's baseline has no variant, except on 32-bit ARM.
     fn normalized(&self) -> Self {
-        let (architecture, variant) =
-            (self.architecture.to_lowercase(), self.variant.as_deref().unwrap_or_default().to_lowercase());
+        let architecture = self.architecture.to_lowercase();
+        let variant = self.variant.as_deref().unwrap_or_default().to_lowercase();
         let (architecture, version) = match (architecture.as_str(), variant.trim_start_matches('v')) {
             ("i386" | "386", _) => ("386", ""),
             ("amd64" | "x86_64" | "x86-64", version) => ("amd64", if version == "1" { "" } else { version }),

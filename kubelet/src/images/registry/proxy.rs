@@ -43,7 +43,8 @@ impl Proxies {
 
     /// The proxy for a URL; `None` for a direct connection.
     pub fn select(&self, url: &Url) -> Result<Option<&Url>, String> {
-        let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
+        let host = url.host_str().unwrap_or_default();
+        let port = url.port_or_known_default().unwrap_or_default();
         if (is_loopback(url) && !self.includes_loopback) || self.no_proxy.matches(host, port) {
             return Ok(None);
         }

@@ -66,7 +66,8 @@ async fn every_kind_of_configured_credentials_works() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_token_that_expires_during_a_pull_is_replaced() {
-    let (image, valid) = (Image::new(&["a", "b", "c"]), AtomicUsize::new(0));
+    let image = Image::new(&["a", "b", "c"]);
+    let valid = AtomicUsize::new(0);
     let registry = move |call: &Call, reply| match call.name() {
         "token" => Reply::ok(format!(r#"{{"token": "{}"}}"#, valid.load(Ordering::Relaxed))),
         _ if call.header("authorization") != format!("Bearer {}", valid.load(Ordering::Relaxed)) => call.bearer_challenge(),
@@ -124,7 +125,8 @@ async fn redirects_do_not_carry_credentials_to_another_origin() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_rate_limited_request_waits_for_retry_after() {
-    let (image, first) = (Image::new(&["a"]), OnceLock::new());
+    let image = Image::new(&["a"]);
+    let first = OnceLock::new();
     let registry = move |_: &Call, reply| match first.get_or_init(Instant::now).elapsed() < Duration::from_secs(1) {
         true => Reply::status(429).header("retry-after", "1"),
         false => reply,
@@ -147,7 +149,8 @@ async fn a_broken_download_resumes() {
         (416, &["", "bytes=700-", ""]),
         (503, &["", "bytes=700-", "bytes=700-"]),
     ] {
-        let (layer, bytes) = (image.layers[0].clone(), image.files[&image.layers[0]].clone());
+        let layer = image.layers[0].clone();
+        let bytes = image.files[&image.layers[0]].clone();
         let registry = move |call: &Call, reply| match (range_support, call.repeats) {
             _ if call.name() != layer => reply,
             (206, _) | (_, 0) => Reply { cut: Some(700), ..reply },
@@ -209,7 +212,8 @@ async fn invalid_or_unsupported_manifests_produce_descriptive_errors() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn plain_http_pull_from_localhost_goes_through_image_proxy() {
-    let (image, (_socket, closed)) = (Image::new(&["a"]), closed_port());
+    let image = Image::new(&["a"]);
+    let (_socket, closed) = closed_port();
     let proxy = image.serve(|_, reply| reply).await;
     let host = closed.replace("127.0.0.1", "localhost");
     let mut node = Node::new("");
@@ -250,7 +254,9 @@ async fn tls_registry(
 #[tokio::test]
 #[ignore = "needs root"]
 async fn tls_settings_are_honoured() {
-    let (ca, misnamed, expired) = (authority("127.0.0.1", false), authority("other.test", false), authority("127.0.0.1", true));
+    let ca = authority("127.0.0.1", false);
+    let misnamed = authority("other.test", false);
+    let expired = authority("127.0.0.1", true);
     let key = KeyPair::generate().unwrap();
     let mut leaf = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     leaf.distinguished_name.push(rcgen::DnType::CommonName, "leaf");
@@ -260,7 +266,8 @@ async fn tls_settings_are_honoured() {
     for (name, pem) in files.into_iter().chain([("key", key.serialize_pem())]) {
         std::fs::write(directory.path().join(name), pem).unwrap();
     }
-    let (signed, mutual) = (tls_registry(leaf.der(), &key, None).await, tls_registry(leaf.der(), &key, Some(ca.der())).await);
+    let signed = tls_registry(leaf.der(), &key, None).await;
+    let mutual = tls_registry(leaf.der(), &key, Some(ca.der())).await;
     let (_socket, upstream) = closed_port();
     for (server, tls, expected) in [
         (&signed, "", Some("UnknownIssuer")),
@@ -273,7 +280,8 @@ async fn tls_settings_are_honoured() {
         (&tls_registry(misnamed.der(), misnamed.key(), None).await, "ca_file: @misnamed", Some("not valid for name")),
         (&tls_registry(expired.der(), expired.key(), None).await, "ca_file: @expired", Some("Expired")),
     ] {
-        let (host, tls) = (&server.host, tls.replace('@', &format!("{}/", directory.path().display())));
+        let host = &server.host;
+        let tls = tls.replace('@', &format!("{}/", directory.path().display()));
         let node =
             Node::new(&format!("mirrors: {{'*': {{endpoint: ['https://{host}']}}}}\nconfigs: {{'{host}': {{tls: {{{tls}}}}}}}"));
         match (node.pull(&upstream, None).await, expected) {

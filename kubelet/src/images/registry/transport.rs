@@ -152,7 +152,8 @@ pub fn redirect_target(response: &Response) -> Option<Url> {
 
 /// Reads a body of at most `limit` bytes.
 pub async fn read_body(mut response: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
-    let (url, mut body) = (response.url().clone(), Vec::new());
+    let url = response.url().clone();
+    let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(|error| RegistryError::transport(&url, error))? {
         body.extend_from_slice(&chunk);
         if body.len() > limit {

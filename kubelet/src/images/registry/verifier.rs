@@ -80,7 +80,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if !self.skip_verify {
-            let (parsed, (certificates, store)) = (ParsedCertificate::try_from(leaf)?, self.trusted());
+            let parsed = ParsedCertificate::try_from(leaf)?;
+            let (certificates, store) = self.trusted();
             if certificates.iter().any(|trusted| trusted.as_ref() == leaf.as_ref()) {
                 verify_validity(leaf, now)?;
             } else {

@@ -35,7 +35,8 @@ pub struct Attachment {
 
 impl Attachment {
     fn invocation(&self, command: &'static str, timeout: Duration) -> Invocation<'_> {
-        let (id, ObjectReference { namespace, name, uid, .. }) = (&self.id, &self.pod);
+        let id = &self.id;
+        let ObjectReference { namespace, name, uid, .. } = &self.pod;
         let arguments = format!(
             "IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};K8S_POD_INFRA_CONTAINER_ID={id};K8S_POD_UID={uid}"
         );
@@ -52,7 +53,8 @@ impl Attachment {
 
     /// Runs ADD until a plugin fails, and returns the last plugin's result. The first plugin receives `previous`.
     pub async fn add(&self, previous: Option<Value>, timeout: Duration) -> Result<Value> {
-        let (invocation, mut result) = (self.invocation("ADD", timeout), previous);
+        let invocation = self.invocation("ADD", timeout);
+        let mut result = previous;
         for plugin in &self.network.plugins {
             let input = self.network.input(plugin, &self.runtime_config, result.as_ref());
             let output = invocation.run(plugin.kind(), &input).await?;
@@ -80,7 +82,9 @@ impl Attachment {
     /// Unlike the CNI specification, this continues after an error, so that one failing plugin cannot prevent another from
     /// releasing the pod's IP address.
     pub async fn delete(&mut self, timeout: Duration) -> Result<()> {
-        let (invocation, mut deleted, mut outcome) = (self.invocation("DEL", timeout), self.deleted.clone(), Ok(()));
+        let invocation = self.invocation("DEL", timeout);
+        let mut deleted = self.deleted.clone();
+        let mut outcome = Ok(());
         let previous = self.result.as_ref().filter(|_| self.network.version >= Version::CHECK);
         for (position, plugin) in self.network.plugins.iter().enumerate().rev() {
             if deleted.contains(&position) {

@@ -71,7 +71,8 @@ pub(super) fn load(directory: &Path) -> Result<Network> {
 
 /// The result of ADD for a sandbox that [`pod::connect`] has connected.
 pub(super) fn result(version: Version, sandbox: &str, addresses: &[IpAddr]) -> Value {
-    let (mut ips, mut routes) = (Vec::new(), Vec::new());
+    let mut ips = Vec::new();
+    let mut routes = Vec::new();
     for address in addresses {
         let (family, prefix, default) = if address.is_ipv4() { ("4", 32, "0.0.0.0/0") } else { ("6", 128, "::/0") };
         let gateway = pod::gateway(*address);

@@ -68,7 +68,8 @@ impl Manager {
     /// Loads the attachments in an agent's data directory. Each is due for DEL unless it is passed to [`Self::adopt`].
     #[must_use]
     pub fn open(data_dir: &Path, timeout: Duration, recorder: Option<Recorder>) -> Arc<Self> {
-        let (directory, mut entries) = (data_dir.join("cni"), HashMap::new());
+        let directory = data_dir.join("cni");
+        let mut entries = HashMap::new();
         let paths = fs::read_dir(&directory).into_iter().flatten().flatten().map(|entry| entry.path());
         for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == "json")) {
             match disk::read::<Attachment>(&path) {
@@ -180,7 +181,8 @@ impl Manager {
         if !self.entries.lock().contains_key(id) {
             return;
         }
-        let (manager, id) = (Arc::clone(self), id.to_owned());
+        let manager = Arc::clone(self);
+        let id = id.to_owned();
         // A separate task completes even if the caller is cancelled. `delete` reports its own errors.
         let _ = tokio::spawn(async move { manager.delete(&id, |entry| entry.delete_at.is_none()).await }).await;
     }
@@ -265,7 +267,9 @@ impl Manager {
 
     async fn store(&self, attachment: &Attachment, delete_at: Option<Instant>) -> Result<()> {
         self.entries.lock().insert(attachment.id.clone(), Entry { attachment: attachment.clone(), delete_at });
-        let (directory, file, attachment) = (self.directory.clone(), self.file(&attachment.id), attachment.clone());
+        let directory = self.directory.clone();
+        let file = self.file(&attachment.id);
+        let attachment = attachment.clone();
         blocking(move || {
             let written = fs::create_dir_all(directory).and_then(|()| disk::replace(&file, &attachment));
             written.with_context(|| format!("write {}", file.display()))

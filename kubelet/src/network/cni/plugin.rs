@@ -59,7 +59,9 @@ impl Invocation<'_> {
             .spawn()
             .with_context(|| format!("start {}", program.display()))?;
         let mut group = ProcessGroup(child.id().and_then(|pid| i32::try_from(pid).ok()).map(Pid::from_raw));
-        let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let stdin = child.stdin.take();
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
         let write = async {
             if let Some(mut stdin) = stdin {
                 // A plugin may exit without reading its input.

@@ -178,7 +178,8 @@ impl Kernel {
             // The route may have been deleted along with its interface.
             drop(self.handle.route().del(route.message).execute().await);
         }
-        let (mut result, mut tunneled) = (Ok(()), Vec::new());
+        let mut result = Ok(());
+        let mut tunneled = Vec::new();
         for (range, path) in wanted {
             if self.routes.get(range).is_none_or(|route| !route.is_verified || route.requested != *path) {
                 match self.add_plain_route(*range, *path).await {
@@ -241,7 +242,8 @@ impl Kernel {
     /// Adds the address that other nodes probe to `lo`. Host scope keeps the kernel from choosing it as the source of other
     /// traffic.
     async fn set_probe_address(&self) -> Result<()> {
-        let (loopback, label) = (index_of(&self.handle, "lo").await?, AddressAttribute::Label(PROBE_LABEL.to_owned()));
+        let loopback = index_of(&self.handle, "lo").await?;
+        let label = AddressAttribute::Label(PROBE_LABEL.to_owned());
         if let Some(source) = self.end.sources.iter().find(|source| source.is_ipv4()) {
             let mut request = self.handle.address().add(loopback, *source, 32).replace();
             request.message_mut().header.scope = AddressScope::Host;

@@ -140,7 +140,9 @@ struct Router {
 
 impl Router {
     async fn run(mut self, cancel: &CancellationToken) {
-        let (client, changed, (namespace, name)) = (&self.options.client, Arc::new(Notify::new()), CONFIG_MAP);
+        let client = &self.options.client;
+        let changed = Arc::new(Notify::new());
+        let (namespace, name) = CONFIG_MAP;
         let all = ReflectorOptions::default();
         let one =
             ReflectorOptions { namespace: namespace.to_owned(), field_selector: format!("metadata.name={name}"), ..all.clone() };
@@ -197,7 +199,8 @@ impl Router {
     }
 
     async fn sync(&mut self, nodes: &[Arc<Node>], setting: Option<Mode>) -> Result<()> {
-        let (state, addresses) = (self.options.state.clone(), self.options.addresses.clone());
+        let state = self.options.state.clone();
+        let addresses = self.options.addresses.clone();
         let of_type = |kind| nodes.iter().flat_map(move |node| node.addresses(kind));
         publish(&state.node_addresses, Arc::new(of_type("InternalIP").chain(of_type("ExternalIP")).collect()));
         let own = nodes.iter().find(|node| node.name() == self.options.name).map(|node| (node, node.ranges(&addresses)));

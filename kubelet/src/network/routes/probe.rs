@@ -50,7 +50,8 @@ impl Targets {
         mtu: Option<u32>,
     ) -> Option<Self> {
         let peers = peers.filter(|(_, address, _)| *address != own).filter_map(|(node, address, tunnel)| {
-            let (name, addresses) = (node.name().to_owned(), node.addresses("InternalIP").collect());
+            let name = node.name().to_owned();
+            let addresses = node.addresses("InternalIP").collect();
             Some((v4(address)?, Target { name, addresses, is_ready: node.is_ready(), tunnel }))
         });
         Some(Self { own: v4(own)?, peers: peers.collect(), mtu })
@@ -59,7 +60,8 @@ impl Targets {
     /// Describes the first failed path to a Ready node. Both ends produce the same text.
     pub(super) fn describe_failure(&self, own: &str, outcome: &Outcome) -> Option<String> {
         let mut failed = outcome.failed_paths.iter().filter_map(|(address, small)| Some((self.peers.get(address)?, *small)));
-        let ((peer, passes_small), mtu) = (failed.find(|(peer, _)| peer.is_ready)?, self.mtu?);
+        let (peer, passes_small) = failed.find(|(peer, _)| peer.is_ready)?;
+        let mtu = self.mtu?;
         let cause = match peer.tunnel.and_then(Mode::port) {
             _ if passes_small => format!("packets of {mtu} bytes are lost; lower the interfaces' MTU to the network's"),
             Some(port) => format!(

@@ -98,7 +98,8 @@ fn sandbox_is_created_before_containers() {
 fn a_dead_sandbox_is_replaced_only_after_its_teardown() {
     let mut observed = with(vec![container("a", 0, ContainerState::Unknown, 0)]);
     observed.sandboxes[0].state = SandboxState::NotReady;
-    let (pod, mut memory) = (pod(json!({})), WorkerState::default());
+    let pod = pod(json!({}));
+    let mut memory = WorkerState::default();
     assert_eq!(decide(&pod, &observed, &memory).actions, [Action::StopSandbox { id: "s".into() }]);
     memory.teardown.record_success("s");
     assert_eq!(decide(&pod, &observed, &memory).actions, [Action::RunSandbox { attempt: 1 }]);
@@ -112,7 +113,8 @@ fn a_failed_teardown_is_retried_with_backoff_in_every_phase() {
     replaced.sandboxes = vec![old, Sandbox { attempt: 1, ..sandbox(SandboxState::Ready) }];
     let retry = Action::StopSandbox { id: "old".into() };
     for (phase, observed) in [("Pending", &dead), ("Running", &replaced), ("Succeeded", &dead), ("Failed", &dead)] {
-        let (pod, mut memory) = (pod(json!({"status": {"phase": phase}})), WorkerState::default());
+        let pod = pod(json!({"status": {"phase": phase}}));
+        let mut memory = WorkerState::default();
         memory.teardown.record_failure(at(5), 1.0);
         let waiting = decide(&pod, observed, &memory);
         assert!(waiting.actions.is_empty() && waiting.wake.is_some(), "{phase}: {waiting:?}");
@@ -397,7 +399,8 @@ fn sidecar_does_not_cause_a_rerun_under_restart_policy_never() {
     let status = json!({"phase": "Pending", "initContainerStatuses": [running("s"), running("i")]});
     for (policy, is_done) in [("Never", true), ("OnFailure", false)] {
         let pod = pod(json!({"spec": {"restartPolicy": policy, "initContainers": init}, "status": status}));
-        let (observed, memory) = (Observed::default().recall(&pod), WorkerState::default());
+        let observed = Observed::default().recall(&pod);
+        let memory = WorkerState::default();
         assert_eq!(is_over(&pod, &observed, &memory, at(5)), is_done, "{policy}");
         assert_eq!(decide(&pod, &observed, &memory).actions.is_empty(), is_done, "{policy}");
     }
@@ -425,7 +428,9 @@ fn matching_exit_code_restarts_all_containers() {
         plan(&pod, false, &observed, &memory, at(second)).actions
     };
     // All running containers are killed immediately, including those started after the triggering exit.
-    let (init, end, late) = (exited("i", 0, 0), exited("a", 0, 42), since(2, running("b", 0)));
+    let init = exited("i", 0, 0);
+    let end = exited("a", 0, 42);
+    let late = since(2, running("b", 0));
     let stopped = decide(3, &[init.clone(), end.clone(), late]);
     assert!(matches!(&stopped[..], [Action::Stop(stop)] if stop.container == "b" && stop.grace.is_zero()), "{stopped:?}");
     // Then all containers start again in order, including completed ones and those with the policy `Never`.

@@ -43,13 +43,15 @@ fn observed(state: ContainerState, exit_code: i32) -> Observed {
 
 fn build(pod: &Pod, observed: &Observed, memory: &WorkerState, waiting: &BTreeMap<String, (String, String)>) -> Value {
     let node_ips = ["10.0.0.1", "fd00::1"].map(|address| address.parse().unwrap());
-    let (node_ips, now) = (&node_ips, Timestamp::UNIX_EPOCH);
+    let node_ips = &node_ips;
+    let now = Timestamp::UNIX_EPOCH;
     Input { pod, observed, memory, waiting, node_ips, runtime_name: "kontiki", has_recursive_read_only_mounts: true, now }.build()
 }
 
 #[test]
 fn running_container_is_ready_once_readiness_probe_succeeds() {
-    let (pod, observed) = (pod("Always"), observed(ContainerState::Running, 0));
+    let pod = pod("Always");
+    let observed = observed(ContainerState::Running, 0);
     let mut memory = WorkerState::default();
     let status = build(&pod, &observed, &memory, &BTreeMap::new());
     assert_eq!((status["phase"].as_str(), status["conditions"][2]["status"].as_str()), (Some("Running"), Some("False")));

@@ -62,7 +62,8 @@ impl Cri {
         operation: &'static str,
         work: impl FnOnce(Cgroups<'_>) -> anyhow::Result<T> + Send + 'static,
     ) -> Result<T, RuntimeError> {
-        let (cri, driver) = (self.clone(), self.driver());
+        let cri = self.clone();
+        let driver = self.driver();
         let done = tokio::task::spawn_blocking(move || work(Cgroups { hierarchies: &cri.shared.options.hierarchies, driver }));
         done.await.map_err(|error| failed(operation, error))?.map_err(|error| failed(operation, error))
     }
@@ -81,7 +82,8 @@ impl Cri {
     }
 
     pub(super) async fn create_pod_cgroup(&self, config: &SandboxConfig) -> Result<(), RuntimeError> {
-        let (name, resources) = (config.cgroup_parent.clone(), config.resources.clone());
+        let name = config.cgroup_parent.clone();
+        let resources = config.resources.clone();
         self.with_cgroups("create the pod's cgroup", move |Cgroups { hierarchies, driver }| {
             driver.create(hierarchies, &name, &resources)?;
             Ok(hierarchies.limit_pages(&driver.path(&name), &resources.pages)?)
@@ -159,7 +161,8 @@ impl CgroupManager for Cri {
     }
 
     async fn container_stats(&self, id: &str) -> Result<ContainerStats, RuntimeError> {
-        let (uid, container_id) = (self.shared.pods.pod_of_container(id)?, id.to_owned());
+        let uid = self.shared.pods.pod_of_container(id)?;
+        let container_id = id.to_owned();
         let request = api::ContainerStatsRequest { container_id: id.to_owned() };
         let response = self.call("read stats", self.runtime_client().container_stats(request)).await?;
         let reported = stats_of(response.stats.unwrap_or_default());
@@ -176,7 +179,8 @@ impl CgroupManager for Cri {
     }
 
     async fn container_details(&self, id: &str) -> Result<CgroupDetails, RuntimeError> {
-        let (uid, id) = (self.shared.pods.pod_of_container(id)?, id.to_owned());
+        let uid = self.shared.pods.pod_of_container(id)?;
+        let id = id.to_owned();
         self.with_cgroups("read stats", move |cgroups| {
             Ok(cgroups.hierarchies.details(&cgroups.container(&uid, &id).context("the container has no cgroup")?))
         })
@@ -186,7 +190,8 @@ impl CgroupManager for Cri {
 
 fn stats_of(stats: api::ContainerStats) -> ContainerStats {
     let value = |value: Option<api::UInt64Value>| value.map_or(0, |value| value.value);
-    let (memory, layer) = (stats.memory.unwrap_or_default(), stats.writable_layer.unwrap_or_default());
+    let memory = stats.memory.unwrap_or_default();
+    let layer = stats.writable_layer.unwrap_or_default();
     let usage = Usage {
         cpu_nanoseconds: value(stats.cpu.unwrap_or_default().usage_core_nano_seconds),
         memory_working_set: value(memory.working_set_bytes),

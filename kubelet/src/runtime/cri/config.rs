@@ -179,7 +179,8 @@ fn namespaces(sandbox: &SandboxConfig, processes: &Processes, first_user: Option
         Processes::Node => (NamespaceMode::Node, ""),
         Processes::Of(id) => (NamespaceMode::Target, id.as_str()),
     };
-    let (uids, gids) = (id_mappings(first_user), id_mappings(first_user));
+    let uids = id_mappings(first_user);
+    let gids = id_mappings(first_user);
     api::NamespaceOption {
         network: mode(sandbox.host_network),
         ipc: mode(sandbox.host_ipc),

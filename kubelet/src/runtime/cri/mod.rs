@@ -156,7 +156,8 @@ impl Cri {
     }
 
     fn describe(&self, operation: &str, status: &Status) -> String {
-        let (endpoint, message) = (&self.shared.options.endpoint, status.message());
+        let endpoint = &self.shared.options.endpoint;
+        let message = status.message();
         match (status.code(), self.info()) {
             (Code::Unimplemented, Ok(info)) => format!("{info} does not support the operation {operation:?}: {message}"),
             (Code::Unimplemented, Err(_)) => {

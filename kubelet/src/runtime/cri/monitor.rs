@@ -63,7 +63,8 @@ fn unavailable(message: String) -> NotReady {
 
 impl Cri {
     pub(super) async fn monitor_status(self) {
-        let (mut session, mut ranges) = (None, self.shared.options.pod_ranges.clone());
+        let mut session = None;
+        let mut ranges = self.shared.options.pod_ranges.clone();
         loop {
             let is_ready = self.check_status(&mut session).await;
             tokio::select! {
@@ -118,7 +119,8 @@ impl Cri {
     }
 
     async fn read_info(&self, version: &api::VersionResponse) -> Result<(), NotReady> {
-        let (mut client, options) = (self.runtime_client(), &self.shared.options);
+        let mut client = self.runtime_client();
+        let options = &self.shared.options;
         let error = |status| unavailable(self.describe("get the configuration", &status));
         let reported = match within(STATUS_TIMEOUT, client.runtime_config(api::RuntimeConfigRequest {})).await {
             Err(status) if status.code() == Code::Unimplemented => None,

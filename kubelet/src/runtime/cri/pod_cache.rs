@@ -190,7 +190,8 @@ impl Cri {
     pub(super) async fn refresh(&self, uid: &str) -> Result<Arc<CachedPod>, RuntimeError> {
         // Run in a separate task to avoid a deadlock: the refresh holds the pod's lock, and a worker may stop polling one sync
         // while it observes the same pod again.
-        let (cri, uid) = (self.clone(), uid.to_owned());
+        let cri = self.clone();
+        let uid = uid.to_owned();
         let refreshed = tokio::spawn(async move { cri.refresh_in_order(&uid).await }).await;
         refreshed.map_err(|error| failed("read the pod's state", error))?
     }
@@ -214,7 +215,9 @@ impl Cri {
 
     async fn fetch_pod(&self, uid: &str, before: &CachedPod) -> Result<CachedPod, RuntimeError> {
         let (sandboxes, containers) = self.list(Some(uid)).await?;
-        let (mut client, states, mut pod) = (self.runtime_client(), before.states(), CachedPod::default());
+        let mut client = self.runtime_client();
+        let states = before.states();
+        let mut pod = CachedPod::default();
         for listed in sandboxes {
             if states.get(&listed.id) == Some(&listed.state) {
                 pod.sandboxes.extend(before.sandboxes.iter().find(|cached| cached.sandbox.id == listed.id).cloned());
@@ -243,7 +246,8 @@ fn sandbox_of(uid: &str, status: api::PodSandboxStatus) -> CachedSandbox {
     let is_ready = status.state() == api::PodSandboxState::SandboxReady;
     let namespaces = status.linux.and_then(|linux| linux.namespaces?.options).unwrap_or_default();
     let host_network = namespaces.network() == api::NamespaceMode::Node;
-    let (metadata, network) = (status.metadata.unwrap_or_default(), status.network.unwrap_or_default());
+    let metadata = status.metadata.unwrap_or_default();
+    let network = status.network.unwrap_or_default();
     let ips = std::iter::once(network.ip).chain(network.additional_ips.into_iter().map(|additional| additional.ip));
     let ips: Vec<String> = ips.filter(|ip| !ip.is_empty() && !host_network).collect();
     let sandbox = Sandbox {

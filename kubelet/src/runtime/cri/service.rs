@@ -49,7 +49,8 @@ impl Cri {
     /// Routes the LoadBalancer addresses of a local cluster out of the pod. The pod is usable without the route.
     async fn route_load_balancers(&self, config: &SandboxConfig, id: &str) {
         let Some(range) = self.shared.options.load_balancers.filter(|_| !config.host_network) else { return };
-        let (uid, id) = (config.pod_uid.clone(), id.to_owned());
+        let uid = config.pod_uid.clone();
+        let id = id.to_owned();
         let route = self.with_cgroups("route LoadBalancer addresses", move |cgroups| {
             cgroups.process(&uid, &id).map_or(Ok(()), |pid| range.route_from_process(pid))
         });
@@ -86,7 +87,8 @@ impl RuntimeService for Cri {
     }
 
     async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
-        let (info, status) = (self.info()?, self.status().await);
+        let info = self.info()?;
+        let status = self.status().await;
         features::check_sandbox(&info, &status, &config).map_err(|error| failed("run sandbox", error))?;
         // Containers outlive their sandbox's process, and must not run alongside their replacements.
         let pod = self.refresh(&config.pod_uid).await?;
@@ -145,7 +147,9 @@ impl RuntimeService for Cri {
         mut sandbox: SandboxConfig,
     ) -> Result<String, RuntimeError> {
         const OPERATION: &str = "create container";
-        let (info, status, cached) = (self.info()?, self.status().await, self.shared.pods.sandbox(sandbox_id)?);
+        let info = self.info()?;
+        let status = self.status().await;
+        let cached = self.shared.pods.sandbox(sandbox_id)?;
         features::check_container(&info, &status, &cached.handler, &config).map_err(|error| failed(OPERATION, error))?;
         sandbox.attempt = cached.sandbox.attempt;
         let image = self.image_status(&config.image).await?;

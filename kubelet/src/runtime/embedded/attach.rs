@@ -32,8 +32,10 @@ impl Embedded {
     pub(super) async fn open_attached(&self, id: &str, stdin: bool) -> Result<ExecSession, RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let opened = async {
-            let ((out, out_far), (err, err_far)) = (pipe_pair()?, pipe_pair()?);
-            let (out, err) = (reader(out)?, reader(err)?);
+            let (out, out_far) = pipe_pair()?;
+            let (err, err_far) = pipe_pair()?;
+            let out = reader(out)?;
+            let err = reader(err)?;
             let request = Request::Attach { id: id.to_owned() };
             let mut answer = self.shim(&record.sandbox_id).call(request, vec![out_far, err_far]).await?;
             let input = answer.descriptors.pop();
@@ -59,7 +61,9 @@ impl Embedded {
         set_nonblocking(&input)?;
         let mut pipe = pipe::Sender::from_owned_fd(input)?;
         let (sender, mut receiver) = mpsc::channel::<Bytes>(CHUNKS_MAX);
-        let (shim, once, id) = (self.shim(&record.sandbox_id), record.stdin_once, record.id.clone());
+        let shim = self.shim(&record.sandbox_id);
+        let once = record.stdin_once;
+        let id = record.id.clone();
         tokio::spawn(async move {
             while let Some(chunk) = receiver.recv().await {
                 if pipe.write_all(&chunk).await.is_err() {
@@ -77,7 +81,8 @@ impl Embedded {
     /// Resolves when the container exits, always with 0: attach does not report the exit code.
     fn end_of(&self, id: &str) -> oneshot::Receiver<Result<i32, RuntimeError>> {
         let (mut sender, exit) = oneshot::channel();
-        let (runtime, id) = (self.clone(), id.to_owned());
+        let runtime = self.clone();
+        let id = id.to_owned();
         tokio::spawn(async move {
             tokio::select! {
                 () = runtime.wait_for_end(&id) => {

@@ -102,7 +102,9 @@ fn find(directories: &[&Path], names: &[String]) -> Result<Edits> {
             }
         }
     }
-    let (mut all, mut files, mut missing) = (Edits::default(), BTreeSet::new(), Vec::new());
+    let mut all = Edits::default();
+    let mut files = BTreeSet::new();
+    let mut missing = Vec::new();
     for name in names {
         let Some((file, own, common)) = known.remove(name) else {
             missing.push(name.as_str());

@@ -70,7 +70,8 @@ impl Embedded {
             shares_processes: config.processes != Processes::Own,
             user: None,
         };
-        let (runtime, made) = (self.clone(), record.clone());
+        let runtime = self.clone();
+        let made = record.clone();
         let built = blocking("create container", move || runtime.build_container(&made, &image, &config, &sandbox)).await;
         match built {
             Ok(record) => self.shared.state.add_container(record, None),
@@ -169,7 +170,8 @@ impl Embedded {
             (None, Some(_)) => image.config.user.split(':').next().unwrap_or_default().to_owned(),
             (None, None) => image.config.user.clone(),
         };
-        let (passwd, group) = (rootfs::read_inside(&root, "etc/passwd"), rootfs::read_inside(&root, "etc/group"));
+        let passwd = rootfs::read_inside(&root, "etc/passwd");
+        let group = rootfs::read_inside(&root, "etc/group");
         let mut user = rootfs::user(&wanted, &passwd, &group)?;
         if let Some(gid) = config.run_as_group {
             user.gid = u32::try_from(gid).context("runAsGroup is not a valid group ID")?;
@@ -341,7 +343,8 @@ impl Embedded {
     }
 
     async fn remove_container_files(&self, record: &ContainerRecord) -> Result<(), RuntimeError> {
-        let (runtime, record) = (self.clone(), record.clone());
+        let runtime = self.clone();
+        let record = record.clone();
         blocking("remove container", move || {
             let options = &runtime.shared.options;
             let directory = options.container(&record.sandbox_id, &record.id);

@@ -78,7 +78,8 @@ fn below(directory: &Path, is_left_out: impl Fn(&Path) -> bool) -> Vec<Device> {
 
 /// Returns the container's device nodes and its device cgroup rules, such as `b 8:0 rwm`.
 pub fn of_container(wanted: &[runtime::Device]) -> Result<(Vec<Device>, Vec<String>)> {
-    let (mut seen, mut rules) = (Vec::new(), Vec::new());
+    let mut seen = Vec::new();
+    let mut rules = Vec::new();
     for one in wanted {
         let host_path = &one.host_path;
         let metadata = fs::metadata(host_path).with_context(|| format!("stat {}", host_path.display()))?;

@@ -74,12 +74,15 @@ pub(super) async fn run_to_completion(
 ) -> Result<ExecResult, RuntimeError> {
     let request = Request::Exec(ExecProcess { id: id.to_owned(), command, stdin: false, tty: false, kill_on_close: true });
     let run = async {
-        let ((out, out_far), (err, err_far)) = (pipe_pair()?, pipe_pair()?);
-        let (out, err) = (reader(out)?, reader(err)?);
+        let (out, out_far) = pipe_pair()?;
+        let (err, err_far) = pipe_pair()?;
+        let out = reader(out)?;
+        let err = reader(err)?;
         let answer = shim.call(request, vec![out_far, err_far]).await?;
         let mut replies = Replies::new(answer)?;
         // A background child may hold the streams open, so wait for the command's exit instead of EOF.
-        let (stdout, stderr) = (tokio::spawn(capture(out)), tokio::spawn(capture(err)));
+        let stdout = tokio::spawn(capture(out));
+        let stderr = tokio::spawn(capture(err));
         let exit_code = exit_code(&mut replies).await?;
         let drained = async { (stdout.await.unwrap_or_default(), stderr.await.unwrap_or_default()) };
         let (stdout, stderr) = tokio::time::timeout(Duration::from_secs(1), drained).await.unwrap_or_default();
@@ -119,8 +122,10 @@ impl Embedded {
                 let answer = shim.call(wire, Vec::new()).await?;
                 return terminal_session(answer, request.stdin);
             }
-            let ((out, out_far), (err, err_far)) = (pipe_pair()?, pipe_pair()?);
-            let (out, err) = (reader(out)?, reader(err)?);
+            let (out, out_far) = pipe_pair()?;
+            let (err, err_far) = pipe_pair()?;
+            let out = reader(out)?;
+            let err = reader(err)?;
             let mut descriptors = Vec::new();
             let mut stdin = None;
             if request.stdin {
@@ -131,7 +136,8 @@ impl Embedded {
             }
             descriptors.extend([out_far, err_far]);
             let answer = shim.call(wire, descriptors).await?;
-            let (stdout, stderr) = (drain(out), drain(err));
+            let stdout = drain(out);
+            let stderr = drain(err);
             Ok(ExecSession { stdin, stdout, stderr, resize: None, exit: wait(Replies::new(answer)?), ends_with_input: false })
         };
         opened.await.map_err(|error: anyhow::Error| failed("exec", error))

@@ -322,7 +322,8 @@ impl ImageService for Embedded {
     }
 
     async fn remove_image(&self, image: &str) -> Result<(), RuntimeError> {
-        let (images, name) = (Arc::clone(&self.shared.options.images), image.to_owned());
+        let images = Arc::clone(&self.shared.options.images);
+        let name = image.to_owned();
         blocking("remove image", move || Ok(images.remove(&name)?)).await
     }
 
@@ -354,7 +355,8 @@ impl CgroupManager for Embedded {
     }
 
     async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
-        let (runtime, group) = (self.clone(), group.to_owned());
+        let runtime = self.clone();
+        let group = group.to_owned();
         let limit = move || runtime.driver().limit_parent(&runtime.shared.options.hierarchies, &group, resources);
         blocking("set pod cgroup limits", limit).await
     }

@@ -21,7 +21,8 @@ impl Embedded {
     /// Retires sandboxes with addresses outside the current pod CIDRs, which are unreachable. This happens when a Node registers
     /// again and gets a different pod CIDR.
     fn retire_unreachable_sandboxes(&self) {
-        let (state, ranges) = (&self.shared.state, self.shared.options.pod_ranges.borrow().clone());
+        let state = &self.shared.state;
+        let ranges = self.shared.options.pod_ranges.borrow().clone();
         let is_foreign =
             |address: &IpAddr| ranges.iter().any(|range| range.has_same_family(address) && !range.contains(*address));
         for (id, addresses) in state.connected() {
@@ -33,7 +34,8 @@ impl Embedded {
 
     /// Restores missing routes, at startup and periodically.
     pub(super) async fn maintain_routes(self) {
-        let (mut set, mut last_reported): (Option<Instant>, _) = (None, String::new());
+        let mut set: Option<Instant> = None;
+        let mut last_reported: _ = String::new();
         loop {
             self.retire_unreachable_sandboxes();
             let pods = self.shared.state.connected();

@@ -26,7 +26,8 @@ const DESCRIPTORS: &str = "/proc/self/fd/";
 
 /// Mounts an overlay of `layers` (lowest first) and the `writable` directory at `root`, owned by `owner`.
 pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u32) -> Result<()> {
-    let (upper, work) = (writable.join("upper"), writable.join("work"));
+    let upper = writable.join("upper");
+    let work = writable.join("work");
     for directory in [&upper, &work] {
         fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
     }
@@ -135,7 +136,8 @@ pub struct User {
 /// Resolves `user` or `user:group`, each a name or a number, against the texts of `/etc/passwd` and `/etc/group`.
 pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
     let (name, group_name) = wanted.split_once(':').map_or((wanted, None), |(name, group)| (name, Some(group)));
-    let (users, groups) = (entries(passwd), entries(group));
+    let users = entries(passwd);
+    let groups = entries(group);
     let entry = match id(name)? {
         Some(uid) => users.iter().find(|entry| entry.id == uid).ok_or(uid),
         None => match users.iter().find(|entry| entry.name == name) {
@@ -237,7 +239,8 @@ mod tests {
             fs::write(layer.join("highest"), number.to_string()).unwrap();
             fs::write(layer.join(number.to_string()), "").unwrap();
         }
-        let (root, image) = (directory.path().join("root"), directory.path().join("image"));
+        let root = directory.path().join("root");
+        let image = directory.path().join("image");
         mount_overlay(&layers, &long.join("writable"), &root, 0).unwrap();
         mount_read_only(&layers, &image).unwrap();
         mount_overlay(&[], &long.join("scratch"), &directory.path().join("scratch"), 0).unwrap();

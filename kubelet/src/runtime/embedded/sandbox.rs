@@ -88,7 +88,9 @@ impl Embedded {
     async fn build_sandbox(&self, record: &mut SandboxRecord, config: &SandboxConfig) -> Result<(), RuntimeError> {
         let directory = self.shared.options.sandbox(&record.id);
         let runtime = self.clone();
-        let (first, resources, host_ipc) = (record.clone(), config.resources.clone(), config.host_ipc);
+        let first = record.clone();
+        let resources = config.resources.clone();
+        let host_ipc = config.host_ipc;
         let place = directory.clone();
         blocking("create sandbox", move || {
             fs::create_dir_all(place.join("containers")).context("create the sandbox's directory")?;
@@ -113,7 +115,8 @@ impl Embedded {
             share_processes: config.share_processes,
             first_user: record.first_user,
         };
-        let (state, id) = (self.shared.state.clone(), record.id.clone());
+        let state = self.shared.state.clone();
+        let id = record.id.clone();
         let started = self.shim(&record.id).start(&self.shared.options.shim, &settings, move || state.shim_ended(&id)).await;
         record.shim_pid = started.map_err(|error| failed("start shim", error))?;
         self.connect_network(record, config).await?;
@@ -135,7 +138,8 @@ impl Embedded {
         blocking("set up host ports", move || {
             // Serialize updates, so that the newest state is applied last.
             let _turn = runtime.shared.host_ports.lock();
-            let (ports, options) = (runtime.shared.state.host_ports(), &runtime.shared.options);
+            let ports = runtime.shared.state.host_ports();
+            let options = &runtime.shared.options;
             let ruleset = runtime.host_port_rules(&ports);
             if ports.is_empty() {
                 host_ports::apply(&ruleset)
@@ -166,7 +170,8 @@ impl Embedded {
 
     /// Whether the kernel's hostPort rules exactly match the current host ports. Performs blocking I/O.
     fn has_host_port_rules(&self) -> anyhow::Result<bool> {
-        let (_lock, ports) = (self.shared.host_ports.lock(), self.shared.state.host_ports());
+        let _lock = self.shared.host_ports.lock();
+        let ports = self.shared.state.host_ports();
         if ports.is_empty() {
             Ok(!host_ports::is_installed()?)
         } else {
@@ -176,7 +181,8 @@ impl Embedded {
 
     /// Restores the hostPort table if it is missing or outdated, at startup and after an external flush.
     pub(super) async fn maintain_host_ports(self) {
-        let (mut flushes, mut may_be_stale) = (self.shared.options.flushes.clone(), true);
+        let mut flushes = self.shared.options.flushes.clone();
+        let mut may_be_stale = true;
         loop {
             let runtime = self.clone();
             if (may_be_stale || !self.shared.state.host_ports().is_empty())
@@ -196,7 +202,9 @@ impl Embedded {
 
     /// Spawns a task that receives the shim's events until it exits.
     fn listen(&self, id: String) {
-        let (shim, state, cni) = (self.shim(&id), self.shared.state.clone(), self.shared.cni.clone());
+        let shim = self.shim(&id);
+        let state = self.shared.state.clone();
+        let cni = self.shared.cni.clone();
         tokio::spawn(async move {
             if let Err(error) = shim.listen(|status| state.update_status(status)).await {
                 tracing::debug!(sandbox = id, error = format!("{error:#}"), "the shim closed the connection");
@@ -266,7 +274,9 @@ impl Embedded {
             // Chained plugins need the pod's interface for DEL, and its address must not be reused before then.
             self.shared.cni.release(&record.id).await;
         }
-        let (runtime, id, record) = (self.clone(), &record.id, record.clone());
+        let runtime = self.clone();
+        let id = &record.id;
+        let record = record.clone();
         blocking("stop sandbox", move || {
             if record.has_veth() {
                 pod::disconnect(pod::host_interface(&record.id))?;
@@ -299,7 +309,8 @@ impl Embedded {
         let directory = self.shared.options.sandbox(&record.id);
         kill_shim(record, &directory);
         self.clear_sandbox(record).await?;
-        let (runtime, record) = (self.clone(), record.clone());
+        let runtime = self.clone();
+        let record = record.clone();
         // Another sandbox of the pod may be using the pod's cgroup.
         let shared = self.shared.state.sandboxes().iter().any(|other| other.pod_uid == record.pod_uid && other.id != record.id);
         blocking("remove sandbox", move || {

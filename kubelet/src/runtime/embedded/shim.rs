@@ -119,7 +119,8 @@ fn call(path: &Path, request: &Request, descriptors: &[OwnedFd]) -> Result<Respo
     stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
     let raw: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
     frame::send(&stream, request, &raw).context("send a request to the shim")?;
-    let (mut rest, mut received) = (Vec::new(), Vec::new());
+    let mut rest = Vec::new();
+    let mut received = Vec::new();
     let reply = frame::read(&stream, &mut rest, &mut received).context("read the shim's response")?;
     Ok(Response { reply, descriptors: received, stream, rest })
 }

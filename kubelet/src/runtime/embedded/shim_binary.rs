@@ -64,7 +64,8 @@ mod tests {
     #[ignore = "needs root"]
     fn interrupted_mount_does_not_truncate_shim_executable() {
         let place = tempfile::tempdir().unwrap();
-        let (program, directory) = (place.path().join("shim"), place.path().join("shown"));
+        let program = place.path().join("shim");
+        let directory = place.path().join("shown");
         let at = directory.join("shim");
         fs::write(&program, "program").unwrap();
         fs::create_dir(&directory).unwrap();

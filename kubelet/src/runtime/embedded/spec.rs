@@ -167,7 +167,8 @@ fn hooks(config: &ContainerConfig, working_dir: &str, place: &HostContext<'_>) -
     // Mounting the host's /dev shadows the mounts below /dev.
     let is_hidden = |mount: &Mount| config.mounts.iter().any(is_devices) && mount.container_path.starts_with("/dev");
     for mount in &config.mounts {
-        let (path, propagation) = (mount.container_path.to_string_lossy(), propagation(mount));
+        let path = mount.container_path.to_string_lossy();
+        let propagation = propagation(mount);
         if is_devices(mount) {
             let target = place.root.join("dev");
             hooks.push(hook(&["--bind", &mount.host_path.to_string_lossy(), &target.to_string_lossy(), propagation]));
@@ -312,7 +313,9 @@ mod tests {
 
     fn place(processes: PidNamespace) -> HostContext<'static> {
         let path = Path::new;
-        let (root, shared_memory, cgroup) = (path("/r"), path("/shm"), path("/g"));
+        let root = path("/r");
+        let shared_memory = path("/shm");
+        let cgroup = path("/g");
         HostContext {
             root,
             shared_memory,

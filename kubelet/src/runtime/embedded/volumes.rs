@@ -80,7 +80,8 @@ mod tests {
     #[ignore = "needs root"]
     fn anonymous_volume_is_copied_from_image_directory() {
         let directory = tempfile::tempdir().unwrap();
-        let (root, volumes) = (directory.path().join("root"), directory.path().join("volumes"));
+        let root = directory.path().join("root");
+        let volumes = directory.path().join("volumes");
         fs::create_dir_all(root.join("real")).unwrap();
         fs::write(root.join("real/seed"), "seed").unwrap();
         fs::hard_link(root.join("real/seed"), root.join("real/same")).unwrap();

@@ -82,7 +82,8 @@ impl Reader {
 
     /// Opens the file at the log's path if a rotation has replaced the current one.
     async fn following(&self) -> io::Result<Option<File>> {
-        let (path, file) = (self.path.clone(), Arc::clone(&self.file));
+        let path = self.path.clone();
+        let file = Arc::clone(&self.file);
         blocking(move || {
             let named = match File::open(path) {
                 // The log is being rotated or was deleted.
@@ -123,7 +124,8 @@ mod tests {
     #[tokio::test]
     async fn reader_follows_log_across_rotation() {
         let directory = tempfile::tempdir().unwrap();
-        let (log, old) = (directory.path().join("0.log"), directory.path().join("0.log.1"));
+        let log = directory.path().join("0.log");
+        let old = directory.path().join("0.log.1");
         let mut writer = fs::File::create(&log).unwrap();
         writer.write_all(b"1\n2\n").unwrap();
         let mut reader = Reader::open(log.clone(), Some(1), true).await.unwrap();

@@ -45,7 +45,8 @@ pub async fn cadvisor(options: &Options, pods: &Pods) -> String {
 }
 
 async fn cgroups(options: &Options, stats: &Stats) -> Vec<Cgroup> {
-    let (mut cgroups, file_system) = (Vec::new(), stats.node.file_system);
+    let mut cgroups = Vec::new();
+    let file_system = stats.node.file_system;
     for name in [""].into_iter().chain(config::GROUPS) {
         let Ok(details) = options.cgroups.cgroup_details(name).await else { continue };
         let stored_bytes = name.is_empty().then_some(file_system.capacity_bytes.saturating_sub(file_system.available_bytes));

@@ -28,8 +28,9 @@ pub(super) fn disks(cgroups: &[Cgroup]) -> Vec<Metric> {
         for Cgroup { labels, details, .. } in cgroups {
             for disk in &details.disks {
                 let transfer = if operation == "Read" { disk.read } else { disk.written };
-                let (device, major, minor) =
-                    (("device", disk.device.as_str()), disk.number.0.to_string(), disk.number.1.to_string());
+                let device = ("device", disk.device.as_str());
+                let major = disk.number.0.to_string();
+                let minor = disk.number.1.to_string();
                 add(&mut bytes, labels, &[device], number(transfer.bytes));
                 add(&mut count, labels, &[device], number(transfer.operations));
                 let more = [device, ("major", major.as_str()), ("minor", minor.as_str()), ("operation", operation)];
@@ -44,7 +45,8 @@ pub(super) fn disks(cgroups: &[Cgroup]) -> Vec<Metric> {
 
 /// The file system of images and writable layers, for the node and for each container.
 pub(super) fn file_systems(stats: &Stats, cgroups: &[Cgroup]) -> [Metric; 4] {
-    let (file_system, device) = (stats.node.file_system, disk::device_name(stats.node.device));
+    let file_system = stats.node.file_system;
+    let device = disk::device_name(stats.node.device);
     let device = [("device", device.as_str())];
     let mut usage = Metric::new("container_fs_usage_bytes", "gauge", "Number of bytes in use on this file system.");
     let mut limit = Metric::new("container_fs_limit_bytes", "gauge", "Capacity of this file system in bytes.");

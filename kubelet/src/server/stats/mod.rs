@@ -87,7 +87,8 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
                 }
             }
             containers.sort_by(|(left, _), (right, _)| left.name.cmp(&right.name));
-            let (started_at, claims) = (sandbox.created_at, claims::measure(claims).await);
+            let started_at = sandbox.created_at;
+            let claims = claims::measure(claims).await;
             Some(PodStats {
                 pod,
                 sandbox_id: sandbox.id,

@@ -174,7 +174,8 @@ mod tests {
     #[tokio::test]
     async fn stdin_stream_stays_open_while_client_sends() {
         let (frames, mut written) = mpsc::channel(MESSAGES_MAX);
-        let ((typed, contents), (_, reset)) = (mpsc::channel(1), tokio::sync::oneshot::channel());
+        let (typed, contents) = mpsc::channel(1);
+        let (_, reset) = tokio::sync::oneshot::channel();
         let stdin = spdy::Stream { headers: Vec::new(), contents, sender: spdy::Sender { id: 3, frames }, reset };
         let mut remote = Streams { stdin: Some(stdin), ..Streams::default() }.join(PROTOCOLS[0]);
         typed.send("one".into()).await.unwrap();

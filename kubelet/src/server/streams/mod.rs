@@ -224,7 +224,8 @@ async fn run(remote: Remote, session: ExecSession) {
         }
     };
     let output = async {
-        let (mut out_open, mut err_open) = (true, true);
+        let mut out_open = true;
+        let mut err_open = true;
         while out_open || err_open {
             let message = tokio::select! {
                 chunk = stdout.recv(), if out_open => chunk.map(Outgoing::Output).ok_or(&mut out_open),
@@ -289,7 +290,9 @@ mod tests {
     async fn closing_stdin_detaches_from_running_container() {
         let (client, incoming) = mpsc::channel(4);
         let (outgoing, mut receiver) = mpsc::channel(4);
-        let ((stdin, mut typed), (_output, stdout), (_errors, stderr)) = (mpsc::channel(4), mpsc::channel(1), mpsc::channel(1));
+        let (stdin, mut typed) = mpsc::channel(4);
+        let (_output, stdout) = mpsc::channel(1);
+        let (_errors, stderr) = mpsc::channel(1);
         let (_ended, exit) = tokio::sync::oneshot::channel();
         let session = ExecSession { stdin: Some(stdin), stdout, stderr, resize: None, exit, ends_with_input: true };
         client.send(Incoming::Input(Bytes::from_static(b"hello"))).await.unwrap();

@@ -207,7 +207,8 @@ mod tests {
         let pod = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let connection = TcpStream::connect(pod.local_addr().unwrap()).await.unwrap();
         let (mut pod, _) = pod.accept().await.unwrap();
-        let ((frames, mut written), (_typed, contents)) = (mpsc::channel(1), mpsc::channel(1));
+        let (frames, mut written) = mpsc::channel(1);
+        let (_typed, contents) = mpsc::channel(1);
         let (until_reset, reset) = oneshot::channel();
         let copied = copy(connection, contents, Output::Stream(spdy::Sender { id: 1, frames }));
         let client = async {
@@ -226,7 +227,8 @@ mod tests {
         let pod = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let connection = TcpStream::connect(pod.local_addr().unwrap()).await.unwrap();
         let (mut pod, _) = pod.accept().await.unwrap();
-        let ((frames, mut written), (_, contents)) = (mpsc::channel(1), mpsc::channel(1));
+        let (frames, mut written) = mpsc::channel(1);
+        let (_, contents) = mpsc::channel(1);
         let copied = copy(connection, contents, Output::Stream(spdy::Sender { id: 1, frames }));
         let client = async { while written.recv().await.is_some() {} };
         let answer = async {

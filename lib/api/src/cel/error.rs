@@ -20,7 +20,8 @@ impl CompileError {
     /// Adds this error to the field errors of the object that contains the expression.
     pub fn report(&self, expression: &At<'_>, errors: &mut Errors) {
         if self.is_internal {
-            let (type_, field) = (ErrorType::Internal, expression.path.to_string());
+            let type_ = ErrorType::Internal;
+            let field = expression.path.to_string();
             errors.push(FieldError { type_, field, value: String::new(), detail: self.message.clone() });
         } else {
             expression.invalid(&self.message, errors);

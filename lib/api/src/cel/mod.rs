@@ -185,7 +185,8 @@ fn declare_request(table: &mut TypeTable) {
     let texts = |names: &[&'static str]| names.iter().map(|name| (*name, Type::String)).collect::<Vec<_>>();
     add("kubernetes.GroupVersionKind", &texts(&["group", "version", "kind"]));
     add("kubernetes.GroupVersionResource", &texts(&["group", "version", "resource"]));
-    let (kind, resource) = (Type::object("kubernetes.GroupVersionKind"), Type::object("kubernetes.GroupVersionResource"));
+    let kind = Type::object("kubernetes.GroupVersionKind");
+    let resource = Type::object("kubernetes.GroupVersionResource");
     let mut user = texts(&["username", "uid"]);
     user.push(("groups", Type::list(Type::String)));
     user.push(("extra", Type::map(Type::list(Type::String))));
@@ -265,7 +266,8 @@ mod tests {
     #[test]
     fn mutations_construct_configurations_and_patches() {
         let mut scope = Scope::new();
-        let (configuration, patch) = ("Object{spec: Object.spec{replicas: 1}}", "[JSONPatch{op: 'add', path: '/a', value: 'b'}]");
+        let configuration = "Object{spec: Object.spec{replicas: 1}}";
+        let patch = "[JSONPatch{op: 'add', path: '/a', value: 'b'}]";
         refused(&scope, configuration, Returns::Any, "compilation failed");
         scope.constructs = true;
         for (source, returns) in [(configuration, Returns::Configuration), (patch, Returns::Patch), ("[]", Returns::Patch)] {

@@ -108,7 +108,8 @@ mod tests {
     proptest! {
         #[test]
         fn path_equals_concatenated_segments_at_any_length(steps in prop::collection::vec(("[aä]{1,30}", any::<usize>()), 0..6)) {
-            let (mut path, mut expected) = (FieldPath::ROOT.field("spec"), "spec".to_owned());
+            let mut path = FieldPath::ROOT.field("spec");
+            let mut expected = "spec".to_owned();
             for (name, index) in steps {
                 path = path.field(&name).index(index).key(&name);
                 expected = format!("{expected}.{name}[{index}][{name}]");

@@ -27,7 +27,8 @@ pub fn not_negative(object: &Value, pointer: &str, errors: &mut Vec<FieldError>)
 
 /// Rejects a change to the value at `pointer`.
 pub fn immutable(new: &Value, old: &Value, pointer: &str, errors: &mut Vec<FieldError>) {
-    let (before, after) = (old.at(pointer), new.at(pointer));
+    let before = old.at(pointer);
+    let after = new.at(pointer);
     if before != after {
         errors.push(FieldError::invalid(path(pointer), after.unwrap_or(&Value::Null), IMMUTABLE));
     }

@@ -18,7 +18,8 @@ pub fn problem(conversion: &Value) -> Option<String> {
     let bundle = conversion.at("/webhook/clientConfig/caBundle")?.as_str().filter(|bundle| !bundle.is_empty())?;
     let bundle = BASE64_STANDARD.decode(bundle).unwrap_or_default();
     let text = String::from_utf8_lossy(&bundle);
-    let (mut rest, mut first_problem) = (&*text, None);
+    let mut rest = &*text;
+    let mut first_problem = None;
     while !rest.is_empty() {
         let Some((label, contents, behind)) = next_block(rest) else {
             first_problem = first_problem.or(Some("unable to parse bytes as PEM block"));

@@ -82,7 +82,8 @@ impl Costs {
         }
         let times = times.zip(multiplied(schema)).map(|(times, here)| times.saturating_mul(here));
         for (property, field) in &schema.properties {
-            let (name, path) = (format!("{name}.{property}"), format!("{path}.properties[{property}]"));
+            let name = format!("{name}.{property}");
+            let path = format!("{path}.properties[{property}]");
             match escape(property).and_then(|escaped| extent.fields.get(&escaped)) {
                 Some(inner) => self.node(field, &name, &path, times, inner),
                 // A property that its parent's rules cannot access may still have its own rules.
@@ -174,7 +175,8 @@ fn extent(schema: &Schema, is_resource: bool) -> Option<(Extent, u64)> {
 }
 
 fn object(schema: &Schema, is_resource: bool) -> (Extent, u64) {
-    let (mut fields, mut bytes) = (BTreeMap::new(), 2);
+    let mut fields = BTreeMap::new();
+    let mut bytes = 2;
     for (property, field) in &schema.properties {
         let Some((inner, least)) = extent(field, field.embedded_resource) else { continue };
         if schema.checks.required.contains(property) && field.default.is_none() {

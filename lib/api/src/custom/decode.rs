@@ -84,7 +84,8 @@ fn type_of(object: &Value, body: &[u8]) -> Result<(String, String), String> {
             Err(not_json(&format!("json: cannot unmarshal {} into Go struct field .{field} of type string", go_value(other))))
         }
     };
-    let (version, kind) = (text("apiVersion")?, text("kind")?);
+    let version = text("apiVersion")?;
+    let kind = text("kind")?;
     match kind.as_str() {
         "" => Err(format!("Object 'Kind' is missing in '{}'", String::from_utf8_lossy(body))),
         _ => Ok((kind, version)),
@@ -140,7 +141,8 @@ fn clean_embedded_resource(object: &mut Map<String, Value>, path: &Path<'_>, unk
         }
     }
     if let Some(metadata) = object.get_mut("metadata") {
-        let (path, sent) = (format!("{path}.metadata"), metadata.clone());
+        let path = format!("{path}.metadata");
+        let sent = metadata.clone();
         match clean_metadata(metadata, &path) {
             Ok(found) => unknown.extend(found),
             Err(error) => {

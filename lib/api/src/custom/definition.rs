@@ -178,7 +178,8 @@ impl Definition {
     /// Like `parse`, but reuses the versions of `before`, with their compiled schemas and rules, if the spec is unchanged.
     #[must_use]
     pub fn parse_after(object: &Value, before: Option<&Self>) -> Self {
-        let (uid, generation) = (meta::uid(object), meta::generation(object));
+        let uid = meta::uid(object);
+        let generation = meta::generation(object);
         let before = before.filter(|before| generation > 0 && before.generation == generation && before.uid == uid);
         let accepted = object.at("/status/acceptedNames").unwrap_or(&Value::Null);
         let spec = object.at("/spec").unwrap_or(&Value::Null);
@@ -283,7 +284,9 @@ impl Version {
 
     /// `spec` is the CRD's spec. `best` is the version that deprecation warnings recommend.
     fn parse(version: &Value, spec: &Value, best: &str) -> Self {
-        let (name, group, kind) = (text(version, "/name"), text(spec, "/group"), text(spec, "/names/kind"));
+        let name = text(version, "/name");
+        let group = text(spec, "/group");
+        let kind = text(spec, "/names/kind");
         let schema = version.at("/schema/openAPIV3Schema").filter(|schema| schema.is_object());
         let warning = version["deprecationWarning"].as_str().map(str::to_owned);
         let usual = || {
@@ -328,7 +331,8 @@ impl Version {
 impl Column {
     /// `None` if the JSONPath is invalid.
     fn parse(column: &Value) -> Option<Self> {
-        let (path, warning) = (text(column, "/jsonPath"), text(column, "/description"));
+        let path = text(column, "/jsonPath");
+        let warning = text(column, "/description");
         let usual = || format!("Custom resource definition column (in JSONPath format): {path}");
         Some(Self {
             name: text(column, "/name").to_owned(),

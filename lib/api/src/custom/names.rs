@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn legacy_crd_gets_non_structural_schema_condition() {
-        let (now, mut old) = (Timestamp::UNIX_EPOCH, definition());
+        let now = Timestamp::UNIX_EPOCH;
+        let mut old = definition();
         old["spec"]["preserveUnknownFields"] = json!(true);
         old["spec"]["versions"] = json!([{"name": "v1"}]);
         let mut next = reconcile(&old, &Taken::default(), now);

@@ -32,7 +32,8 @@ impl Walk<'_> {
                 if is_resource && matches!(name.as_str(), "kind" | "apiVersion" | "metadata") {
                     return true;
                 }
-                let (known, path) = (schema.and_then(|schema| values_of(schema, name)), Path::Field(path, name));
+                let known = schema.and_then(|schema| values_of(schema, name));
+                let path = Path::Field(path, name);
                 match known {
                     Some(known) => self.value(inner, known, &path, is_embedded(known), false),
                     None if is_open => {}

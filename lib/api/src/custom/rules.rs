@@ -292,7 +292,9 @@ mod tests {
         let kept = list("atomic", text.clone(), "self == oldSelf");
         check(kept, json!(["b", "a"]), Some(json!(["a", "b"])), &["spec: Invalid value: no"]);
         let ports = list("map", entry.clone(), "self == oldSelf");
-        let (a, b, c) = (json!({"k": "a", "v": "1"}), json!({"k": "b", "v": "1"}), json!({"k": "b", "v": "2"}));
+        let a = json!({"k": "a", "v": "1"});
+        let b = json!({"k": "b", "v": "1"});
+        let c = json!({"k": "b", "v": "2"});
         check(ports.clone(), json!([b, a]), Some(json!([a, b])), &[]);
         check(ports, json!([c, a]), Some(json!([a, b])), &["spec: Invalid value: no"]);
         check(list("set", text, "(self + ['a', 'b']).size() == 2"), json!(["a"]), None, &[]);
@@ -324,7 +326,8 @@ mod tests {
                 rules(json!({"type": "object", "properties": {"x": schema}, "x-kubernetes-validations": [{"rule": rule}]}));
             errors.first().cloned().unwrap_or_default()
         };
-        let (any, unknown) = (json!({"x-kubernetes-int-or-string": true}), json!({"x-kubernetes-preserve-unknown-fields": true}));
+        let any = json!({"x-kubernetes-int-or-string": true});
+        let unknown = json!({"x-kubernetes-preserve-unknown-fields": true});
         let open = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
         assert_eq!(error(any.clone(), "self.x == 1"), "");
         for (schema, rule, expected) in [

@@ -52,7 +52,8 @@ pub(super) fn check_format(text: &str, checks: &Checks, path: &Path<'_>) -> Opti
 }
 
 pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> Outcome {
-    let (mut outcome, checks) = (Outcome { match_count: 1, ..Outcome::default() }, &schema.checks);
+    let mut outcome = Outcome { match_count: 1, ..Outcome::default() };
+    let checks = &schema.checks;
     let Some(number) = value.as_f64() else { return outcome };
     let broken = |detail: String| error(ErrorType::Invalid, path, value.clone(), detail);
     let checked = value.as_i64().map_or_else(|| whole(number), |whole| Some(whole.into()));

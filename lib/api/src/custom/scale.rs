@@ -56,7 +56,8 @@ fn mismatch(path: &str, found: &Value, wanted: &str) -> String {
 /// # Errors
 /// An intermediate value is not an object.
 fn find<'v>(object: &'v Value, pointer: &str) -> Result<Option<&'v Value>, String> {
-    let (mut here, mut path) = (object, String::new());
+    let mut here = object;
+    let mut path = String::new();
     for name in pointer.split('/').skip(1) {
         path = format!("{path}.{name}");
         let next = match here {

@@ -47,7 +47,8 @@ fn check(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -
 }
 
 fn check_constraints(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
-    let (mut outcome, checks) = (Outcome::default(), &schema.checks);
+    let mut outcome = Outcome::default();
+    let checks = &schema.checks;
     let choice = || Outcome::of(check_enum(value, checks, path));
     let type_ = || {
         let error = check_type(value, schema, path);
@@ -83,7 +84,8 @@ fn check_constraints(value: &Value, old: Option<&Value>, schema: &Schema, path: 
 }
 
 fn check_type(value: &Value, schema: &Schema, path: &Path<'_>) -> Option<FieldError> {
-    let (found, format) = (type_of(value), schema.format());
+    let found = type_of(value);
+    let format = schema.format();
     let fits = match (schema.type_.as_str(), found) {
         (_, "null") => schema.nullable || schema.type_.is_empty() && !schema.int_or_string,
         ("", found) if schema.int_or_string => matches!(found, "integer" | "string") || is_whole(value),
@@ -109,7 +111,9 @@ fn is_whole(value: &Value) -> bool {
 }
 
 fn check_array(items: &[Value], old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
-    let (mut outcome, checks, count) = (Outcome { match_count: 1, ..Outcome::default() }, &schema.checks, items.len() as u64);
+    let mut outcome = Outcome { match_count: 1, ..Outcome::default() };
+    let checks = &schema.checks;
+    let count = items.len() as u64;
     if let Some(inner) = &schema.items {
         let before = old.filter(|_| schema.list_type == "map").map(|old| ItemsBefore::new(old, &schema.list_map_keys));
         for (index, item) in items.iter().enumerate() {
@@ -136,7 +140,9 @@ fn too_many(path: &Path<'_>, count: u64, max: u64) -> FieldError {
 }
 
 fn check_object(map: &serde_json::Map<String, Value>, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
-    let (mut outcome, checks, count) = (Outcome::default(), &schema.checks, map.len() as u64);
+    let mut outcome = Outcome::default();
+    let checks = &schema.checks;
+    let count = map.len() as u64;
     if let Some(min) = checks.min_properties.filter(|min| count < *min) {
         let detail = format!("{path} in body should have at least {min} properties");
         outcome.add(error(ErrorType::Invalid, path, count.into(), detail));

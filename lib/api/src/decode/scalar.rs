@@ -77,7 +77,8 @@ fn bytes(text: &str) -> Result<Value, ScalarError> {
 /// The offset that Go reports for invalid base64: an invalid character, or an incomplete group of four.
 fn illegal_byte(text: &[u8]) -> usize {
     let is_break = |at: usize| matches!(text.get(at), Some(b'\r' | b'\n'));
-    let (mut at, mut letters) = (0, 0);
+    let mut at = 0;
+    let mut letters = 0;
     while let Some(letter) = text.get(at) {
         match letter {
             b'\r' | b'\n' => {}

@@ -335,7 +335,8 @@ fn walk_struct<'de, A: MapAccess<'de>>(
     map: &mut A,
 ) -> Result<Option<Value>, A::Error> {
     let owner = std::mem::replace(&mut context.owner, type_.short_name());
-    let (mut members, mut dropped) = (Map::new(), false);
+    let mut members = Map::new();
+    let mut dropped = false;
     let mut seen = 0_u128;
     while let Some(name) = map.next_key::<String>()? {
         let path = Path::Field(outer, &name);
@@ -352,7 +353,8 @@ fn walk_struct<'de, A: MapAccess<'de>>(
         let depth = context.fields.len();
         context.fields.extend(embedded(context.owner, field.name));
         context.fields.push(field.name);
-        let (objects, quiet) = (field.objects(), context.quiet);
+        let objects = field.objects();
+        let quiet = context.quiet;
         context.quiet |= objects.is_some();
         let value = map.next_value_seed(Walk { context, path, shape: &field.shape, root: None, objects });
         context.quiet = quiet;

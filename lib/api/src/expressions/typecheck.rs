@@ -33,7 +33,9 @@ fn kinds(policy: &Value, served: &[&'static Resource]) -> Vec<&'static Resource>
     let mut found: BTreeSet<(&str, &str, &str)> = BTreeSet::new();
     for rule in items(policy, "/spec/matchConstraints/resourceRules") {
         let words = |field: &str| -> Vec<&str> { items(rule, &format!("/{field}")).filter_map(Value::as_str).collect() };
-        let (groups, versions, resources) = (words("apiGroups"), words("apiVersions"), words("resources"));
+        let groups = words("apiGroups");
+        let versions = words("apiVersions");
+        let resources = words("resources");
         if groups.iter().chain(&versions).any(|word| word.contains('*')) {
             continue;
         }
@@ -84,7 +86,8 @@ fn warnings(policy: &Value, served: &[&'static Resource]) -> Vec<Value> {
             }
             let found = scopes.iter().filter_map(|(resource, scope)| {
                 let error = scope.check(source, Returns::Any).err()?;
-                let (version, kind) = (resource.key.api_version(), resource.key.kind);
+                let version = resource.key.api_version();
+                let kind = resource.key.kind;
                 Some(format!("{version}, Kind={kind}: {error}\n"))
             });
             let found: Vec<String> = found.collect();

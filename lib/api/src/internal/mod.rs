@@ -33,7 +33,8 @@ static TYPES: LazyLock<HashMap<&'static str, Vec<Field>>> = LazyLock::new(|| {
 
 fn field(line: &'static str) -> Option<Field> {
     let mut words = line.split_ascii_whitespace();
-    let (name, shape) = (words.next()?, words.next()?);
+    let name = words.next()?;
+    let shape = words.next()?;
     let (name, written) = match name.split_once('=') {
         Some((name, written)) => (name, Cow::Borrowed(written)),
         None => (name, Cow::Owned(name[..1].to_lowercase() + &name[1..])),

@@ -81,7 +81,8 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
             let detail = format!("updates may not add a condition of type {type_:?}");
             At::root(new).get("status.conditions").forbidden(detail, errors);
         }
-        let (certificate, before) = (At::root(new).get("status.certificate"), text(old, "/status/certificate"));
+        let certificate = At::root(new).get("status.certificate");
+        let before = text(old, "/status/certificate");
         if !before.is_empty() && before != certificate.text() {
             certificate.forbidden("updates may not modify existing certificate content", errors);
         }
@@ -222,7 +223,8 @@ fn check_conditions(object: &Value, errors: &mut Errors) {
     check_condition_types(&at, errors);
     let mut decided = None;
     for condition in at.each() {
-        let (type_, status) = (condition.get("type"), condition.get("status"));
+        let type_ = condition.get("type");
+        let status = condition.get("status");
         if matches!(type_.text(), "Approved" | "Denied" | "Failed") {
             status.required_one_of(&["True"], errors);
         } else {

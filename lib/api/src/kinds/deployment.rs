@@ -69,7 +69,8 @@ impl Strategy for DeploymentStrategy {
             validate::not_negative(object, &format!("/spec/{field}"), &mut errors);
         }
         let spec = &object["spec"];
-        let (deadline, ready) = (spec["progressDeadlineSeconds"].as_i64(), spec["minReadySeconds"].as_i64().unwrap_or(0));
+        let deadline = spec["progressDeadlineSeconds"].as_i64();
+        let ready = spec["minReadySeconds"].as_i64().unwrap_or(0);
         if deadline.is_some_and(|deadline| deadline <= ready) {
             let detail = "must be greater than minReadySeconds";
             errors.push(FieldError::invalid("spec.progressDeadlineSeconds", &spec["progressDeadlineSeconds"], detail));
@@ -98,7 +99,8 @@ impl Strategy for DeploymentStrategy {
             "terminatingReplicas",
             "collisionCount",
         ];
-        let (status, mut errors) = (At::root(new).get("status"), Vec::new());
+        let status = At::root(new).get("status");
+        let mut errors = Vec::new();
         status::check_replicas(&status, COUNTS, &["updatedReplicas", "readyReplicas", "availableReplicas"], &mut errors);
         status::check_collisions(new, old, &mut errors);
         errors

@@ -43,7 +43,8 @@ fn check_ports(ports: &At<'_>, errors: &mut Errors) {
     ports.too_many(PORTS_MAX, errors);
     let mut seen = BTreeSet::new();
     for port in ports.each().take(PORTS_MAX) {
-        let (name, protocol) = (port.get("name"), port.get("appProtocol"));
+        let name = port.get("name");
+        let protocol = port.get("appProtocol");
         name.named(names::dns_label, errors);
         if !seen.insert(name.text()) {
             name.duplicate(errors);
@@ -97,7 +98,8 @@ fn check_domain(domain: &At<'_>, errors: &mut Errors) {
         return;
     }
     let name = domain.text().strip_suffix('.').unwrap_or(domain.text());
-    let (whole, mut parts) = (names::dns_subdomain(name), name.split('.').map(|part| (part, names::dns_label(part))));
+    let whole = names::dns_subdomain(name);
+    let mut parts = name.split('.').map(|part| (part, names::dns_label(part)));
     if !whole.is_empty() {
         domain.quote(&json!(name), whole.join(","), errors);
     } else if !name.contains('.') {
@@ -157,7 +159,8 @@ impl Strategy for EndpointSliceStrategy {
     }
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {
-        let (slice, mut errors) = (At::root(object), Vec::new());
+        let slice = At::root(object);
+        let mut errors = Vec::new();
         slice.get("addressType").required_one_of(&KINDS, &mut errors);
         check_ports(&slice.get("ports"), &mut errors);
         let endpoints = slice.get("endpoints");

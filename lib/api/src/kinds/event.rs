@@ -98,7 +98,8 @@ fn check_changed(event: &At<'_>, old: &At<'_>, errors: &mut Errors) {
         check_series(event, errors);
     }
     for (field, shown) in IMMUTABLE_FIELDS {
-        let (new, old) = (event.get(field).shown_at(shown), old.get(field));
+        let new = event.get(field).shown_at(shown);
+        let old = old.get(field);
         match old.value {
             Value::String(_) if new.text() == old.text() => {}
             Value::String(_) => new.quote_text(IMMUTABLE, errors),
@@ -108,7 +109,8 @@ fn check_changed(event: &At<'_>, old: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_series(event: &At<'_>, errors: &mut Errors) {
-    let (count, last) = (event.get("series.count"), event.get("series.lastObservedTime"));
+    let count = event.get("series.count");
+    let last = event.get("series.lastObservedTime");
     if event.get("series").is_set() {
         if count.number().unwrap_or(0) < 2 {
             count.quote(&json!(""), "should be at least 2", errors);
@@ -125,8 +127,10 @@ impl Strategy for EventStrategy {
     }
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {
-        let (event, mut errors) = (At::root(object), Vec::new());
-        let (namespace, involved) = (text(object, "/metadata/namespace"), event.get("involvedObject.namespace"));
+        let event = At::root(object);
+        let mut errors = Vec::new();
+        let namespace = text(object, "/metadata/namespace");
+        let involved = event.get("involvedObject.namespace");
         let is_new = event.get("eventTime").is_set();
         let is_there = match involved.text() {
             "" => namespace == "default" || is_new && namespace == "kube-system",

@@ -178,7 +178,8 @@ mod tests {
         for (value, expected) in [("true", "--enable-gang-scheduling"), ("0", "positive number"), ("2", "exceed parallelism")] {
             assert!(JOB.validate_version(&job(value), None)[0].to_string().contains(expected), "{value}");
         }
-        let (mut new, mut old) = (job("true"), job("true"));
+        let mut new = job("true");
+        let mut old = job("true");
         old["spec"]["template"]["spec"]["schedulingGroup"] = json!({"podGroupName": "g"});
         JOB.prepare_for_update(&mut new, &old);
         assert_eq!((&new["spec"], JOB.validate_version(&new, Some(&old))), (&old["spec"], vec![]));

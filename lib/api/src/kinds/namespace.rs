@@ -76,7 +76,8 @@ impl Strategy for NamespaceStrategy {
     }
 
     fn validate_status_update(&self, new: &Value, _old: &Value) -> Vec<FieldError> {
-        let (phase, deleting) = (text(new, "/status/phase"), meta::is_deleting(new));
+        let phase = text(new, "/status/phase");
+        let deleting = meta::is_deleting(new);
         let detail = match (phase, deleting) {
             ("Active", false) | ("Terminating", true) => return Vec::new(),
             (_, false) => "may only be 'Active' if `deletionTimestamp` is empty",

@@ -48,7 +48,8 @@ impl Strategy for NodeStrategy {
     }
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {
-        let (mut errors, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut errors = Vec::new();
+        let mut seen = BTreeSet::new();
         for (index, taint) in items(object, "/spec/taints").enumerate() {
             // Kubernetes reports these errors under `metadata`, because taints originated as an annotation.
             let path = format!("metadata.taints[{index}]");
@@ -67,8 +68,8 @@ impl Strategy for NodeStrategy {
                 errors.push(FieldError::not_supported(format!("{path}.effect"), &json!(effect), supported));
             }
             if !seen.insert((key, effect)) {
-                let (value, detail) =
-                    (internal::quote("core.Taint", taint), "taints must be unique by key and effect pair".into());
+                let value = internal::quote("core.Taint", taint);
+                let detail = "taints must be unique by key and effect pair".into();
                 errors.push(FieldError { value, detail, ..FieldError::duplicate(path, &Value::Null) });
             }
         }

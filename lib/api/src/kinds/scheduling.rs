@@ -29,7 +29,8 @@ pub static PRIORITY_CLASS: Kind = Kind {
     },
     validate: |object, errors| {
         let root = At::root(object);
-        let (name, value) = (meta::name(object), root.get("value"));
+        let name = meta::name(object);
+        let value = root.get("value");
         if name.starts_with(SYSTEM_PREFIX) {
             let known = SYSTEM.iter().find(|(known, _)| *known == name);
             let problem = match known {
@@ -57,7 +58,8 @@ pub static PRIORITY_CLASS: Kind = Kind {
     create: |object, _now| meta::set(object, "generation", 1),
     validated_once: true,
     validate_update: |new, old, errors| {
-        let (new, old) = (At::root(new), At::root(old));
+        let new = At::root(new);
+        let old = At::root(old);
         if new.get("value").number().unwrap_or(0) != old.get("value").number().unwrap_or(0) {
             new.get("value").forbidden("may not be changed in an update.", errors);
         }

@@ -106,7 +106,8 @@ pub(super) fn of_node(node: &Value) -> Vec<String> {
 }
 
 pub(super) fn of_persistent_volume(volume: &Value, _old: Option<&Value>) -> Vec<String> {
-    let (spec, mut found) = (At::root(volume).get("spec"), Vec::new());
+    let spec = At::root(volume).get("spec");
+    let mut found = Vec::new();
     old_annotations(&At::root(volume), &OLD_ANNOTATIONS, &mut found);
     let policy = spec.get("persistentVolumeReclaimPolicy");
     if policy.text() == "Recycle" {
@@ -150,7 +151,8 @@ pub(super) fn of_storage_class(class: &Value, _old: Option<&Value>) -> Vec<Strin
 
 /// Warns about deprecated node labels in `nodeTopology`.
 pub(super) fn of_csi_storage_capacity(capacity: &Value, _old: Option<&Value>) -> Vec<String> {
-    let (selector, mut found) = (At::root(capacity).get("nodeTopology"), Vec::new());
+    let selector = At::root(capacity).get("nodeTopology");
+    let mut found = Vec::new();
     check_node_term(&selector, false, &mut found);
     let labels = selector.members("matchLabels").filter_map(|(key, _)| Some((key, old_label(key)?)));
     found.extend(labels.map(|(key, since)| format!("{}.matchLabels.{key}: {since}", selector.path)));
@@ -159,7 +161,8 @@ pub(super) fn of_csi_storage_capacity(capacity: &Value, _old: Option<&Value>) ->
 
 /// Warns if `tokenRequests` is added or changed while `serviceAccountTokenInSecrets` is unset.
 pub(super) fn of_csi_driver(driver: &Value, old: Option<&Value>) -> Vec<String> {
-    let (spec, tokens) = (At::root(driver).get("spec"), &driver["spec"]["tokenRequests"]);
+    let spec = At::root(driver).get("spec");
+    let tokens = &driver["spec"]["tokenRequests"];
     let is_new = old.is_none_or(|old| old["spec"]["tokenRequests"] != *tokens);
     let is_unsaid = is_new && !spec.get("tokenRequests").is_empty() && spec.get("serviceAccountTokenInSecrets").is_absent();
     let detail = "if supported by this CSI driver, set to true to prevent possible logging of tokens in volume attributes";
@@ -189,7 +192,8 @@ pub(super) fn of_resource_quota(quota: &Value, old: Option<&Value>) -> Vec<Strin
     let amount = |name: String| quota["spec"]["hard"].get(&name)?.as_str().map(|amount| (name.clone(), amount.to_owned()));
     let compare = |name: &str| {
         let bare = || amount(name.to_owned()).filter(|_| matches!(name, "cpu" | "memory"));
-        let (request, limit) = (amount(format!("requests.{name}")).or_else(bare)?, amount(format!("limits.{name}"))?);
+        let request = amount(format!("requests.{name}")).or_else(bare)?;
+        let limit = amount(format!("limits.{name}"))?;
         let is_more = request.1.parse::<Quantity>().ok()?.milli() > limit.1.parse::<Quantity>().ok()?.milli();
         is_more.then(|| format!("ResourceQuota {} ({}) should be less than {} ({})", request.0, request.1, limit.0, limit.1))
     };
@@ -198,7 +202,8 @@ pub(super) fn of_resource_quota(quota: &Value, old: Option<&Value>) -> Vec<Strin
 
 /// Warns about non-canonical IPv6 CIDRs.
 pub(super) fn of_network_policy(policy: &Value, _old: Option<&Value>) -> Vec<String> {
-    let (spec, mut found) = (At::root(policy).get("spec"), Vec::new());
+    let spec = At::root(policy).get("spec");
+    let mut found = Vec::new();
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for block in spec.items(direction).flat_map(|rule| rule.items(peers)).map(|peer| peer.get("ipBlock")).filter(At::is_set) {
             check_form(&block.get("cidr"), &mut found);
@@ -210,7 +215,8 @@ pub(super) fn of_network_policy(policy: &Value, _old: Option<&Value>) -> Vec<Str
 
 /// Warns about non-canonical IPv6 addresses, unless the endpoints controller manages the object.
 pub(super) fn of_endpoints(endpoints: &Value, _old: Option<&Value>) -> Vec<String> {
-    let (writer, mut found) = (endpoints.at("/metadata/labels/endpoints.kubernetes.io~1managed-by"), Vec::new());
+    let writer = endpoints.at("/metadata/labels/endpoints.kubernetes.io~1managed-by");
+    let mut found = Vec::new();
     if writer.is_none_or(|writer| writer != "endpoint-controller") {
         for subset in At::root(endpoints).items("subsets") {
             let addresses = subset.items("addresses").chain(subset.items("notReadyAddresses"));

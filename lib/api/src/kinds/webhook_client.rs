@@ -15,7 +15,8 @@ const FORM: &str = "; desired format: https://host[/path]";
 
 /// Validates a `clientConfig`.
 pub fn check(client: &At<'_>, errors: &mut Errors) {
-    let (url, service) = (client.get("url"), client.get("service"));
+    let url = client.get("url");
+    let service = client.get("service");
     match (url.is_set(), service.is_set()) {
         (false, false) | (true, true) => client.required("exactly one of url or service is required", errors),
         (true, false) => check_url(&url, errors),

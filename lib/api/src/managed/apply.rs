@@ -107,7 +107,8 @@ fn check_configuration(owned: &Owned<'_>, application: &Application<'_>) -> Resu
 
 /// Formats an object's group, version and kind for apply errors.
 fn type_of(object: &Value) -> String {
-    let (version, kind) = (text(object, "/apiVersion"), text(object, "/kind"));
+    let version = text(object, "/apiVersion");
+    let kind = text(object, "/kind");
     let core = if version.contains('/') { "" } else { "/" };
     format!("{core}{version}, Kind={kind}")
 }
@@ -119,7 +120,8 @@ fn described(object: &Value) -> String {
 /// The error for an apply whose merged object cannot be decoded as its type.
 #[must_use]
 pub fn refuse_result(config: &Value, error: &str) -> Status {
-    let (described, type_) = (described(config), type_of(config));
+    let described = described(config);
+    let type_ = type_of(config);
     let why = format!("unable to convert unstructured object to {type_}: {error}");
     Status::failure(500, "", format!("failed to convert new object ({described}) to proper version: {why}"))
 }
@@ -245,7 +247,8 @@ mod tests {
             let merged = |live: &Value, config: &Value| merge(owned.node, Some(live), Some(config)).unwrap();
             let config = merged(&before, &more);
             let writer = Writer { manager: "m", api_version: "v1", subresource: "", now: jiff::Timestamp::UNIX_EPOCH };
-            let (last, own) = (collect(owned.node, &before), writer.entry(Operation::Apply, collect(owned.node, &config)));
+            let last = collect(owned.node, &before);
+            let own = writer.entry(Operation::Apply, collect(owned.node, &config));
             if last.is_within(&own.fields) {
                 let object = merged(&merged(&live, &before), &config);
                 prop_assert_eq!(prune(&owned, object.clone(), &[own], &last), object);

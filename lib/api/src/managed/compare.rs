@@ -101,7 +101,8 @@ fn visit(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Difference
         // When a schemaless value changes type, its old members count as removed and its new members as added.
         None if matches!(node.kind, Kind::Any) && !node.atomic && old.is_some() && new.is_some() => {
             let parts = visit_members(node, members(old), members(new));
-            let (removed, added) = (parts.removed.below(false), parts.added.below(false));
+            let removed = parts.removed.below(false);
+            let added = parts.added.below(false);
             Difference { removed, added, ..visit_leaf(old, new) }
         }
         None => visit_leaf(old, new),
@@ -111,14 +112,16 @@ fn visit(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Difference
 /// Compares the children of a value. Returns `None` for a leaf.
 fn visit_parts(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Option<Comparison> {
     if node.is_granular_object() && is_object_or_none(old) && is_object_or_none(new) {
-        let (left, right) = (members(old), members(new));
+        let left = members(old);
+        let right = members(new);
         return (left.is_some() || right.is_some()).then(|| visit_members(node, left, right));
     }
     let list = node.granular_list().filter(|_| is_list_or_none(old) && is_list_or_none(new))?;
     if old == new {
         return Some(Comparison::default());
     }
-    let (left, right) = (items(old), items(new));
+    let left = items(old);
+    let right = items(new);
     (!left.is_empty() || !right.is_empty()).then(|| visit_items(list, left, right))
 }
 
@@ -137,7 +140,8 @@ fn visit_members(node: Node<'_>, old: Option<&Map<String, Value>>, new: Option<&
     let names = old.into_iter().flatten().map(|(name, _)| name);
     let fresh = new.into_iter().flatten().map(|(name, _)| name).filter(|name| !old.is_some_and(|old| old.contains_key(*name)));
     for name in names.chain(fresh) {
-        let (old, new) = (old.and_then(|old| old.get(name)), new.and_then(|new| new.get(name)));
+        let old = old.and_then(|old| old.get(name));
+        let new = new.and_then(|new| new.get(name));
         // Skip equal subtrees: most of an updated object is unchanged.
         if old != new {
             found.add(&Step::Field(name), visit(node.member(name).unwrap_or(Node::ANY), old, new));
@@ -181,7 +185,8 @@ fn visit_items(list: &dyn ListShape, old: &[Value], new: &[Value]) -> Comparison
 pub fn merge(node: Node<'_>, live: Option<&Value>, config: Option<&Value>) -> Option<Value> {
     let (Some(_), Some(new)) = (live, config) else { return config.or(live).cloned() };
     if node.is_granular_object() && is_object_or_none(live) && is_object_or_none(config) {
-        let (left, right) = (members(live), members(config));
+        let left = members(live);
+        let right = members(config);
         if left.is_some() || right.is_some() {
             return Some(merge_members(node, left, right));
         }
@@ -211,7 +216,8 @@ fn merge_members(node: Node<'_>, live: Option<&Map<String, Value>>, config: Opti
 /// that is in both lists.
 fn merge_items(list: &dyn ListShape, live: &[Value], config: &[Value]) -> Vec<Value> {
     let named = |items: &[Value]| -> Vec<Option<Step<'static>>> { items.iter().map(|item| item_step(list, item).ok()).collect() };
-    let (live_steps, config_steps) = (named(live), named(config));
+    let live_steps = named(live);
+    let config_steps = named(config);
     let configured: HashSet<&Step<'_>> = config_steps.iter().flatten().collect();
     let mut live_items: HashMap<&Step<'_>, Option<&Value>> = HashMap::with_capacity(live.len());
     for (step, item) in live_steps.iter().zip(live).filter_map(|(step, item)| Some((step.as_ref()?, item))) {

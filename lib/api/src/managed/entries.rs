@@ -163,7 +163,8 @@ pub fn take(live: &Value, new: &mut Value, may_name: bool) -> (Vec<Entry>, bool)
 /// # Errors
 /// The decoding error, if the entries had to be restored.
 pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), String> {
-    let (now, before) = (meta::get(object, "managedFields"), meta::get(before, "managedFields"));
+    let now = meta::get(object, "managedFields");
+    let before = meta::get(before, "managedFields");
     if now == before {
         return Ok(());
     }

@@ -303,7 +303,8 @@ mod tests {
         #[test]
         fn set_operations_match_btree_set(a in any_set(), b in any_set()) {
             let paths = |set: &FieldSet| set.paths().into_iter().collect::<std::collections::BTreeSet<_>>();
-            let (left, right) = (paths(&a), paths(&b));
+            let left = paths(&a);
+            let right = paths(&b);
             prop_assert_eq!(paths(&a.clone().union(&b)), &left | &right);
             prop_assert_eq!(paths(&a.clone().difference(&b)), &left - &right);
             prop_assert_eq!(a.is_within(&b), left.is_subset(&right));

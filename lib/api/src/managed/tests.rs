@@ -355,7 +355,8 @@ mod versions {
     }
 
     fn apply_in(version: &str, live: Option<&Value>, manager: &str, spec: &Value, force: bool) -> Result<Value, Status> {
-        let (resource, api_version) = (resource(version), format!("autoscaling/{version}"));
+        let resource = resource(version);
+        let api_version = format!("autoscaling/{version}");
         let mut config =
             json!({"apiVersion": api_version, "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a", "namespace": "b"}});
         config["spec"] = spec.clone();
@@ -433,10 +434,12 @@ mod versions {
 #[test]
 fn apply_replaces_list_stored_as_null() {
     let role = |rules: Value| {
-        let (version, metadata) = ("rbac.authorization.k8s.io/v1", json!({"name": "all"}));
+        let version = "rbac.authorization.k8s.io/v1";
+        let metadata = json!({"name": "all"});
         json!({"apiVersion": version, "kind": "ClusterRole", "metadata": metadata, "rules": rules})
     };
-    let (owned, ignored) = (owned("io.k8s.api.rbac.v1.ClusterRole"), FieldSet::default());
+    let owned = owned("io.k8s.api.rbac.v1.ClusterRole");
+    let ignored = FieldSet::default();
     for rules in [json!([]), json!([{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}])] {
         let config = role(rules.clone());
         let writer = Writer { api_version: "rbac.authorization.k8s.io/v1", ..writer("clusterrole-aggregation-controller", 1) };

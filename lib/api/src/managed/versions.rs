@@ -83,7 +83,8 @@ impl<'c> Comparisons<'c> {
     }
 
     fn compare(&self, api_version: &str) -> Option<Comparison> {
-        let (old, new) = (self.versions.convert(self.old, api_version)?, self.versions.convert(self.new, api_version)?);
+        let old = self.versions.convert(self.old, api_version)?;
+        let new = self.versions.convert(self.new, api_version)?;
         in_version(self.versions, api_version, |owned| owned.compare(&old, &new).without(self.ignored))
     }
 }
@@ -109,7 +110,8 @@ pub(super) fn prune(
     }
     for (version, claimed) in &claimed {
         let added = in_version(versions, version, |owned| {
-            let (merged, pruned) = (versions.convert(merged, version)?, versions.convert(&pruned, version)?);
+            let merged = versions.convert(merged, version)?;
+            let pruned = versions.convert(&pruned, version)?;
             let all = |value: &Value| walk::with_named(owned.node, &walk::collect(owned.node, value));
             let kept = all(&pruned).union(&walk::with_named(owned.node, claimed));
             let gone = all(&merged).difference(&kept);
@@ -121,7 +123,8 @@ pub(super) fn prune(
     }
     // Restore dangling fields that this manager never applied, along with their parents.
     let pruned = in_version(versions, version, |owned| {
-        let (merged, pruned) = (versions.convert(merged, version)?, versions.convert(&pruned, version)?);
+        let merged = versions.convert(merged, version)?;
+        let pruned = versions.convert(&pruned, version)?;
         let all = |value: &Value| walk::with_named(owned.node, &walk::collect(owned.node, value));
         let gone = all(&merged).difference(&all(&pruned)).intersection(&walk::with_named(owned.node, &last.fields));
         Some(walk::remove(owned.node, merged, &gone))

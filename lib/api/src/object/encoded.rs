@@ -287,7 +287,8 @@ impl Encoded {
     /// Returns a copy with another resource version, as needed for a deletion.
     #[must_use]
     pub fn with_resource_version(&self, resource_version: i64) -> Self {
-        let (start, text) = (self.version as usize, resource_version.to_string());
+        let start = self.version as usize;
+        let text = resource_version.to_string();
         let end = start + usize::from(self.digits);
         let json = match &self.json {
             Json::Whole(line) => Json::Whole([&line[..start], text.as_bytes(), &line[end..]].concat().into()),

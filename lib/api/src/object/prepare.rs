@@ -38,7 +38,8 @@ pub fn dedup_owners(object: &mut Value) -> Vec<String> {
     if owners.len() < 2 {
         return Vec::new();
     }
-    let (mut seen, mut twice) = (HashSet::new(), Vec::new());
+    let mut seen = HashSet::new();
+    let mut twice = Vec::new();
     owners.retain(|owner| {
         let is_new = seen.insert(owner.to_string());
         if !is_new {
@@ -119,7 +120,8 @@ mod tests {
         let mut new = json!({"metadata": {"name": "a", "generation": 9}, "spec": 2, "status": 1});
         before_update(&mut new, &old);
         assert_eq!(new["metadata"], old["metadata"]);
-        let (mut kept, deleted) = (json!({"metadata": {}}), json!({"metadata": {"deletionTimestamp": "x"}}));
+        let mut kept = json!({"metadata": {}});
+        let deleted = json!({"metadata": {"deletionTimestamp": "x"}});
         before_update(&mut kept, &deleted);
         assert_eq!(kept, deleted);
         let mut moved = json!({"metadata": {"deletionTimestamp": "y"}});

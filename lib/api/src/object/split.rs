@@ -98,7 +98,8 @@ impl Templates {
             self.sweep_at = 2 * self.known.len() + 64;
             self.known.shrink_to(self.sweep_at);
         }
-        let (text, slots) = (draft.text.as_slice().into(), draft.slots.as_slice().into());
+        let text = draft.text.as_slice().into();
+        let slots = draft.slots.as_slice().into();
         let template = Arc::new(Template { text, slots, views: Mutex::default() });
         self.known.insert(hash, Arc::downgrade(&template));
         Some(template)
@@ -160,7 +161,9 @@ pub(super) fn split(
 impl Scanner<'_> {
     fn section(&mut self, rule: Rule, previous: Option<&Section>) -> Option<Section> {
         let start = self.at;
-        let (text, slots, strings) = (Vec::with_capacity(2048), Vec::with_capacity(16), Vec::with_capacity(256));
+        let text = Vec::with_capacity(2048);
+        let slots = Vec::with_capacity(16);
+        let strings = Vec::with_capacity(256);
         let mut draft = Draft { text, slots, strings, done: start };
         self.value(rule, &mut draft)?;
         draft.text.extend_from_slice(&self.json[draft.done..self.at]);
@@ -173,7 +176,8 @@ impl Scanner<'_> {
     }
 
     fn value(&mut self, rule: Rule, draft: &mut Draft) -> Option<()> {
-        let (json, start) = (self.json, self.at);
+        let json = self.json;
+        let start = self.at;
         match (rule, *json.get(start)?) {
             (Nested(name, rule), b'{' | b'[') => {
                 let previous = self.previous.and_then(|previous| previous.named[name as usize].as_ref());
@@ -196,7 +200,8 @@ impl Scanner<'_> {
 
     fn object(&mut self, rule: Rule, draft: &mut Draft) -> Option<()> {
         self.each(*b"{}", |scanner| {
-            let (json, start) = (scanner.json, scanner.at);
+            let json = scanner.json;
+            let start = scanner.at;
             scanner.skip_string()?;
             let key = &json[start + 1..scanner.at - 1];
             scanner.take(b':')?;
@@ -297,7 +302,8 @@ mod tests {
 
     #[test]
     fn status_write_leaves_metadata_and_spec_unchanged() {
-        let (mut templates, mut changed) = (Templates::default(), pod("a"));
+        let mut templates = Templates::default();
+        let mut changed = pod("a");
         let before = shared(&changed, &mut templates);
         changed["status"]["phase"] = "Failed".into();
         changed["metadata"]["managedFields"][0]["time"] = "later".into();
@@ -332,7 +338,8 @@ mod tests {
             at in any::<prop::sample::Index>(),
             byte in prop::sample::select(b"\"\\{}[],: x\n\xff".to_vec()),
         ) {
-            let (mut templates, mut stored) = (Templates::default(), stored_bytes(&pod("abcde")).to_vec());
+            let mut templates = Templates::default();
+            let mut stored = stored_bytes(&pod("abcde")).to_vec();
             let intact = shared(&pod("abcde"), &mut templates);
             *at.get_mut(&mut stored) = byte;
             if let Ok(whole) = Encoded::from_stored(&stored, 7)

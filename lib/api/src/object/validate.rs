@@ -48,7 +48,8 @@ pub fn validate_object_meta(object: &Value, namespaced: bool, strategy: &dyn Str
 /// Validates `generateName` with the kind's name rule.
 #[must_use]
 pub fn validate_generate_name(object: &Value, strategy: &dyn Strategy) -> Vec<FieldError> {
-    let (base, mut errors) = (meta::text(object, "generateName"), Vec::new());
+    let base = meta::text(object, "generateName");
+    let mut errors = Vec::new();
     if !base.is_empty() {
         // The prefix may end in a dash, because a suffix is appended.
         let checked = match base.strip_suffix('-') {
@@ -83,7 +84,8 @@ pub fn validate_object_meta_update(new: &Value, old: &Value, strategy: &dyn Stra
         errors.push(FieldError::invalid("metadata.generation", &generation, "must not be decremented"));
     }
     for field in ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"] {
-        let (new, old) = (meta::get(new, field), meta::get(old, field));
+        let new = meta::get(new, field);
+        let old = meta::get(old, field);
         if new != old {
             let value = new.cloned().unwrap_or(Value::Null);
             errors.push(FieldError::invalid(format!("metadata.{field}"), &value, "field is immutable"));
@@ -127,7 +129,8 @@ pub fn validate_maps(object: &Value, errors: &mut Vec<FieldError>) {
 
 fn validate_owners(object: &Value, errors: &mut Vec<FieldError>) {
     let Some(owners) = meta::get(object, "ownerReferences").and_then(Value::as_array) else { return };
-    let (mut controller, mut reported_count): (Option<String>, usize) = (None, 0);
+    let mut controller: Option<String> = None;
+    let mut reported_count: usize = 0;
     for owner in owners {
         let part = |name: &str| owner.get(name).and_then(Value::as_str).unwrap_or_default();
         let version = part("apiVersion");
@@ -209,7 +212,8 @@ mod tests {
     #[test]
     fn finalizers_require_a_domain_except_in_exempt_groups() {
         let problems = |version: &str| {
-            let (object, mut errors) = (json!({"apiVersion": version, "metadata": {"finalizers": ["plain"]}}), Vec::new());
+            let object = json!({"apiVersion": version, "metadata": {"finalizers": ["plain"]}});
+            let mut errors = Vec::new();
             validate_finalizers(&object, &Kind::NEW, &mut errors);
             errors.len()
         };
@@ -219,7 +223,8 @@ mod tests {
     #[test]
     fn multiple_controller_errors_are_capped() {
         let owner = |number: usize| json!({"apiVersion": "v1", "kind": "K", "name": format!("n{number}"), "uid": "u", "controller": true});
-        let (owners, mut errors): (Vec<Value>, _) = ((0..1000).map(owner).collect(), Vec::new());
+        let owners: Vec<Value> = (0..1000).map(owner).collect();
+        let mut errors: _ = Vec::new();
         validate_maps(&json!({"metadata": {"ownerReferences": owners}}), &mut errors);
         assert_eq!(errors.len(), CONTROLLER_ERRORS_MAX);
     }

@@ -39,7 +39,8 @@ fn types_match_the_kubernetes_reference() {
         let theirs = reference::openapi(&file(group, version));
         let ours = document(&[], group, version).unwrap();
         for (name, schema) in ours["components"]["schemas"].as_object().unwrap() {
-            let (mut ours, mut theirs) = (schema.clone(), theirs["components"]["schemas"][name].clone());
+            let mut ours = schema.clone();
+            let mut theirs = theirs["components"]["schemas"][name].clone();
             assert!(theirs.is_object(), "{name}");
             normalize(&mut ours);
             normalize(&mut theirs);

@@ -35,7 +35,8 @@ pub(super) fn check(patched: &mut Value, object: &Value) -> Result<(), Status> {
     if patched["kind"].as_str().unwrap_or_default().is_empty() {
         keep(patched, object, "kind");
     }
-    let ([version, kind], [own_version, own_kind]) = (type_of(patched), type_of(object));
+    let [version, kind] = type_of(patched);
+    let [own_version, own_kind] = type_of(object);
     if version.is_empty() && !own_version.is_empty() {
         // If `apiVersion` is missing, Kubernetes decodes an object without a name, so its error is about the name rather than the
         // version.
@@ -68,7 +69,8 @@ pub(crate) fn check_custom(patched: &Value, object: &Value) -> Result<(), Status
             return Err(refuse(&patched, format!("Object '{shown}' is missing in '{patched}'")));
         }
     }
-    let ([version, kind], [own_version, own_kind]) = (type_of(patched), type_of(object));
+    let [version, kind] = type_of(patched);
+    let [own_version, own_kind] = type_of(object);
     let mut errors = Vec::new();
     for (field, found, own) in [("kind", kind, own_kind), ("apiVersion", version, own_version)] {
         if found != own {

@@ -98,7 +98,8 @@ fn run(object: &Value, body: &[u8]) -> Result<Value, (JsonPatchError, bool)> {
         let what = format!("operations in a JSON patch is {OPERATIONS_MAX}, got {}", patch.len());
         return Err(refuse(JsonPatchError::TooMuch(what)));
     }
-    let (mut patched, mut work) = (object.clone(), Work::default());
+    let mut patched = object.clone();
+    let mut work = Work::default();
     for operation in patch.iter() {
         if change(&mut patched, operation, &mut work).is_none() {
             return Err((JsonPatchError::Unfit(reason(&patched, operation)), fails_test(&patched, operation)));
@@ -166,7 +167,8 @@ fn change(document: &mut Value, operation: &PatchOperation, work: &mut Work) -> 
 /// Returns the parent map or list of a path, and the last path segment.
 fn find<'a>(document: &'a mut Value, path: &str) -> Option<(&'a mut Value, String)> {
     let mut steps = path.split('/').skip(1).map(|step| step.replace("~1", "/").replace("~0", "~"));
-    let (mut here, mut last) = (document, steps.next()?);
+    let mut here = document;
+    let mut last = steps.next()?;
     for next in steps {
         here = match here {
             Value::Array(items) => {

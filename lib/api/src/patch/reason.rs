@@ -21,7 +21,8 @@ pub(super) fn reason(document: &Value, operation: &PatchOperation) -> String {
             path => format!("remove operation does not apply: doc is missing path: \"{path}\": {MISSING}"),
         },
         PatchOperation::Replace(replace) => {
-            let (path, what) = (replace.path.as_str(), if lies(replace.path.as_str()) { "key" } else { "path" });
+            let path = replace.path.as_str();
+            let what = if lies(replace.path.as_str()) { "key" } else { "path" };
             format!("replace operation does not apply: doc is missing {what}: {path}: {MISSING}")
         }
         PatchOperation::Move(from) => match (from.from.as_str(), from.path.as_str()) {

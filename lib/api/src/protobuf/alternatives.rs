@@ -35,7 +35,9 @@ impl Alternative {
 
     pub(super) fn decode(self, bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
         let mut parts = FieldReader(bytes);
-        let (mut schema, mut flag, mut list) = (None, false, Vec::new());
+        let mut schema = None;
+        let mut flag = false;
+        let mut list = Vec::new();
         while let Some((number, wire)) = parts.next()? {
             match (self, number, wire) {
                 (Self::Bool, FIRST, Wire::Number(number)) => flag = number != 0,

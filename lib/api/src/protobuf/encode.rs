@@ -75,7 +75,8 @@ fn message(type_: &'static Type, json: &[u8]) -> Option<Vec<u8>> {
 /// Encodes a `PartialObjectMetadata` message from JSON metadata. Returns `None` if the input is not a valid JSON object.
 #[must_use]
 pub fn partial_message(metadata: &[u8]) -> Option<Bytes> {
-    let (metadata, mut head) = (message(schema::find(OBJECT_META)?, metadata)?, Vec::new());
+    let metadata = message(schema::find(OBJECT_META)?, metadata)?;
+    let mut head = Vec::new();
     put_head(&mut head, 1, metadata.len());
     Some([head, metadata].concat().into())
 }
@@ -85,7 +86,8 @@ pub fn partial_message(metadata: &[u8]) -> Option<Bytes> {
 #[must_use]
 pub fn encode_any(object: &Value) -> Option<Bytes> {
     let text = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
-    let (version, kind) = (text("apiVersion"), text("kind"));
+    let version = text("apiVersion");
+    let kind = text("kind");
     let whole = |type_, object: &Value| message(type_, &serde_json::to_vec(object).ok()?).map(Bytes::from);
     let partial = |object: &Value| partial_message(&serde_json::to_vec(&object["metadata"]).ok()?);
     let items = object["items"].as_array().into_iter().flatten();
@@ -106,7 +108,8 @@ pub fn encode_any(object: &Value) -> Option<Bytes> {
 #[must_use]
 pub fn list(api_version: &str, kind: &str, metadata: &Map<String, Value>, items: Vec<Bytes>) -> Vec<Bytes> {
     // The tag and length prefixes of all items share one allocation.
-    let (mut heads, mut ends) = (Vec::new(), Vec::with_capacity(items.len()));
+    let mut heads = Vec::new();
+    let mut ends = Vec::with_capacity(items.len());
     for item in &items {
         put_head(&mut heads, 2, item.len());
         ends.push(heads.len());
@@ -115,7 +118,8 @@ pub fn list(api_version: &str, kind: &str, metadata: &Map<String, Value>, items:
     let length = own.len() + heads.len() + items.iter().map(Bytes::len).sum::<usize>();
     let mut chunks = Vec::with_capacity(2 * items.len() + 2);
     chunks.push([envelope_prefix(api_version, kind, length), own].concat().into());
-    let (heads, mut start) = (Bytes::from(heads), 0);
+    let heads = Bytes::from(heads);
+    let mut start = 0;
     for (item, end) in items.into_iter().zip(ends) {
         chunks.extend([heads.slice(start..end), item]);
         start = end;

@@ -109,7 +109,8 @@ pub(super) fn put_message<R>(bytes: &mut Vec<u8>, number: u32, write: impl FnOnc
     put_head(bytes, number, 0);
     let start = bytes.len();
     let written = write(bytes);
-    let (end, length) = (bytes.len(), bytes.len() - start);
+    let end = bytes.len();
+    let length = bytes.len() - start;
     if length < 0x80 {
         bytes[start - 1] = length as u8;
     } else {
@@ -129,7 +130,8 @@ mod tests {
     fn embedded_message_has_correct_length_prefix() {
         for length in [0, 1, 127, 128, 129, 16_383, 16_384, 3 << 20] {
             let content: Vec<u8> = (0..length).map(|place| place as u8).collect();
-            let (mut bytes, mut expected) = (vec![7], vec![7]);
+            let mut bytes = vec![7];
+            let mut expected = vec![7];
             put_message(&mut bytes, 20, |bytes| bytes.extend_from_slice(&content));
             put_bytes(&mut expected, 20, &content);
             assert!(bytes == expected, "{length} bytes");

@@ -40,7 +40,8 @@ pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List,
         return Ok(List::default());
     }
     let name = quota["metadata"]["name"].as_str().unwrap_or_default();
-    let (hard, used) = (hard(quota), used(quota));
+    let hard = hard(quota);
+    let used = used(quota);
     let bounded = hard.filtered(|name, _| evaluator.measures(name));
     if let Some(missing_resources) = evaluator.missing_resources(object, &bounded) {
         return Err(format!("failed quota: {name}: {missing_resources}"));
@@ -65,7 +66,8 @@ pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List,
     if exceeded.0.is_empty() || is_status {
         return Ok(added);
     }
-    let (used, limited) = (used.masked(&exceeded), hard.masked(&exceeded));
+    let used = used.masked(&exceeded);
+    let limited = hard.masked(&exceeded);
     Err(format!("exceeded quota: {name}, requested: {exceeded}, used: {used}, limited: {limited}"))
 }
 
@@ -84,7 +86,8 @@ pub fn quota_status(quota: &Value, total: &List, measured: impl Fn(&str) -> bool
     for (name, amount) in &mut used.0 {
         *amount = total.0.get(name).copied().unwrap_or_default();
     }
-    let (reported_hard, reported_used) = (self::hard(quota), self::used(quota));
+    let reported_hard = self::hard(quota);
+    let reported_used = self::used(quota);
     let known = quota.at("/status/hard").is_some() && quota.at("/status/used").is_some();
     let same = known && reported_hard.same(&hard) && reported_used.same(&used);
     (!same).then(|| json!({ "hard": quota["spec"].get("hard").cloned().unwrap_or_else(|| json!({})), "used": used.to_value() }))
@@ -144,7 +147,8 @@ mod tests {
             quota
         };
         let class = |operator: &str| scoped(json!({"scopeName": "PriorityClass", "operator": operator, "values": ["high"]}));
-        let (mut high, low) = (pod(json!({"cpu": "1"})), pod(json!({"cpu": "1"})));
+        let mut high = pod(json!({"cpu": "1"}));
+        let low = pod(json!({"cpu": "1"}));
         high["spec"]["priorityClassName"] = json!("high");
         let fits = |object: &Value, quota: &Value| create(PODS, object, quota).is_ok();
         assert_eq!((fits(&high, &class("In")), fits(&low, &class("In"))), (false, true));
@@ -186,7 +190,8 @@ mod tests {
         let services = Evaluator::new("", "services");
         let quota =
             quota(json!({"services.nodeports": "1", "services": "1"}), json!({"services.nodeports": "0", "services": "1"}));
-        let (old, new) = (json!({"spec": {"ports": [{}]}}), json!({"spec": {"type": "NodePort", "ports": [{}]}}));
+        let old = json!({"spec": {"ports": [{}]}});
+        let new = json!({"spec": {"type": "NodePort", "ports": [{}]}});
         let change = Change { evaluator: services, object: &new, old: &old, is_status: false };
         assert_eq!(admit(&change, &quota, Timestamp::UNIX_EPOCH).unwrap().to_string(), "services.nodeports=1");
         let back = Change { evaluator: services, object: &old, old: &new, is_status: false };

@@ -171,7 +171,9 @@ pub fn is_charged(pod: &Value, now: Timestamp) -> bool {
 
 fn add_pod(list: &mut List, pod: &Value) {
     list.add("pods", Amount::of(1));
-    let (spec, requests, limits) = (&pod["spec"], pod_takes(pod, "requests"), pod_takes(pod, "limits"));
+    let spec = &pod["spec"];
+    let requests = pod_takes(pod, "requests");
+    let limits = pod_takes(pod, "limits");
     let amount = |amounts: &Amounts, field: &str, name: &str| {
         amounts.get(name).map(|quantity| Amount { quantity: *quantity, binary: is_binary(spec, field, name) })
     };

@@ -133,7 +133,8 @@ mod tests {
 
     /// Encodes an object as protobuf in `api_version` and reads it back as the server would.
     fn read(resource: &Resource, api_version: &str, object: &Value) -> Value {
-        let (type_, json) = (resource.stored().type_().unwrap(), object.to_string());
+        let type_ = resource.stored().type_().unwrap();
+        let json = object.to_string();
         let stored = protobuf::encode::object(api_version, resource.key.kind, type_, json.as_bytes()).unwrap().whole();
         serde_json::from_slice(&resource.to_native_form(stored)).unwrap()
     }

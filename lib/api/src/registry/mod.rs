@@ -84,7 +84,8 @@ static RESOURCES: LazyLock<Vec<Resource>> = LazyLock::new(|| {
     }
     // The core group has separate discovery documents and sorts first.
     let rank = |resource: &Resource| {
-        let (key, (group, version)) = (resource.key, priority::of_served(resource.key.group, resource.key.version));
+        let key = resource.key;
+        let (group, version) = priority::of_served(resource.key.group, resource.key.version);
         (!key.group.is_empty(), Reverse(group), key.group, Reverse(version), key.plural)
     };
     resources.sort_by_key(rank);
@@ -420,7 +421,8 @@ mod tests {
 
     #[test]
     fn served_versions_share_one_storage_version() {
-        let (new, old) = (find("events.k8s.io", "v1", "events").unwrap(), find("", "v1", "events").unwrap());
+        let new = find("events.k8s.io", "v1", "events").unwrap();
+        let old = find("", "v1", "events").unwrap();
         assert_eq!((new.prefix.as_str(), new.stored().key), (old.prefix.as_str(), old.key));
         assert_eq!(new.selectable_field("regarding.kind"), Some("involvedObject.kind".to_owned()));
         assert_eq!((new.selectable_field("involvedObject.kind"), old.selectable_field("regarding.kind")), (None, None));

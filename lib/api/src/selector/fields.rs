@@ -39,7 +39,8 @@ impl FieldSelector {
     /// # Errors
     /// Returns Kubernetes' error message if the selector is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let (mut terms, mut parts) = (Vec::new(), split(text));
+        let mut terms = Vec::new();
+        let mut parts = split(text);
         parts.sort_unstable();
         for part in parts.into_iter().filter(|part| !part.is_empty()) {
             let operator = part.find("!=").into_iter().chain(part.find('=')).min();

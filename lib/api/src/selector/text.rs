@@ -64,7 +64,8 @@ impl<'a> Tokens<'a> {
 
 /// Parses a selector into its requirements.
 pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, String> {
-    let (mut tokens, mut requirements) = (Tokens(text), Vec::new());
+    let mut tokens = Tokens(text);
+    let mut requirements = Vec::new();
     let begins = |token| matches!(token, Token::Word(_) | Token::Sign("!"));
     match tokens.peek() {
         Token::End => return Ok(requirements),

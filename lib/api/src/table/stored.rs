@@ -44,7 +44,8 @@ impl Row {
     /// Builds the row of an object in its served form.
     #[must_use]
     pub fn of(resource: &Resource, item: &Encoded, now: Timestamp) -> Self {
-        let (strategy, columns) = (resource.stored().strategy, columns_serial(resource));
+        let strategy = resource.stored().strategy;
+        let columns = columns_serial(resource);
         let object = match strategy.shown_parts() {
             Some(shown) => item.parts(Parts::Only(&[shown])),
             // A CRD's printer columns can refer to any field.
@@ -84,7 +85,9 @@ pub fn table_chunks<'a>(
 ) -> Vec<Chunk> {
     let mut rows: Vec<_> = rows.collect();
     rows.sort_by_key(|(_, row)| row.rank);
-    let (metadata, columns, partial) = (Value::from(metadata), column_definitions(resource), partial_head(group_version));
+    let metadata = Value::from(metadata);
+    let columns = column_definitions(resource);
+    let partial = partial_head(group_version);
     let head = format!(
         r#"{{"kind":"Table","apiVersion":"{group_version}","metadata":{metadata},"columnDefinitions":{columns},"rows":["#
     );
@@ -107,7 +110,8 @@ pub fn partial_chunks<'a>(
     metadata: Map<String, Value>,
     items: impl Iterator<Item = &'a Encoded>,
 ) -> Vec<Chunk> {
-    let (metadata, partial) = (Value::from(metadata), partial_head(group_version));
+    let metadata = Value::from(metadata);
+    let partial = partial_head(group_version);
     let head = format!(r#"{{"kind":"{PARTIAL_LIST}","apiVersion":"{group_version}","metadata":{metadata},"items":["#);
     joined(head, items, |chunks, item| chunks.extend(partial.iter().cloned().chain([Chunk::metadata(item)])))
 }
@@ -161,7 +165,8 @@ mod tests {
             Encoded::from_value(&json!({"kind": "FlowSchema", "metadata": metadata, "spec": {"matchingPrecedence": rank}}), 7)
                 .unwrap()
         };
-        let (objects, now) = ([named("a", 9000), named("b", 1)], Timestamp::UNIX_EPOCH);
+        let objects = [named("a", 9000), named("b", 1)];
+        let now = Timestamp::UNIX_EPOCH;
         let read = |chunks: &[Chunk]| serde_json::from_slice::<Value>(&Chunk::join(chunks)).unwrap();
         for some in [&objects[..0], &objects] {
             let values: Vec<_> = some.iter().map(Encoded::value).collect();

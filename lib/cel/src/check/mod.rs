@@ -143,7 +143,8 @@ impl Checker<'_> {
                 Type::list(all.unwrap_or(OPEN))
             }
             Kind::Map(entries) => {
-                let (mut keys, mut values) = (None, None);
+                let mut keys = None;
+                let mut values = None;
                 for (key, value, optional) in entries {
                     keys = Some(join(keys, self.type_of(key)));
                     values = Some(join(values, self.element(value, *optional)));

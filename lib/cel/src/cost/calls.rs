@@ -84,7 +84,8 @@ pub(super) fn member(
     numbers: &[Option<i64>],
 ) -> (u64, Option<Size>) {
     let sizes: Vec<Size> = found.iter().map(NodeEstimate::size).collect();
-    let (on, arguments) = (sizes[0], &sizes[1..]);
+    let on = sizes[0];
+    let arguments = &sizes[1..];
     match (function, arguments) {
         ("startsWith" | "endsWith", [size]) => (read(size.most), None),
         ("contains", [size]) => (read(on.most).saturating_mul(read(size.most)), None),

@@ -90,7 +90,8 @@ struct Entries {
 
 impl Entries {
     fn or(one: Option<Self>, other: Option<Self>) -> Option<Self> {
-        let (one, other) = (one?, other?);
+        let one = one?;
+        let other = other?;
         Some(Self { is_list: one.is_list, key: one.key.or(other.key), value: one.value.or(other.value) })
     }
 }
@@ -192,7 +193,8 @@ impl<'a> Estimate<'a> {
                 self.at(expression, cost, self.step(whole.place, named))
             }
             Kind::Index { operand, index, optional } => {
-                let (whole, index) = (self.of(operand), self.of(index));
+                let whole = self.of(operand);
+                let index = self.of(index);
                 let cost = whole.cost.saturating_add(index.cost).saturating_add(1);
                 if *optional || matches!(self.type_of(operand), Type::Optional(_)) {
                     return self.made(expression, cost);

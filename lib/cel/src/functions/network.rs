@@ -52,7 +52,8 @@ fn parse_ip(text: &str) -> Option<IpAddr> {
 
 fn parse_cidr(text: &str) -> Option<Value> {
     let (address, length) = text.split_once('/')?;
-    let (address, bits) = (parse_ip(address)?, length.parse::<u8>().ok().filter(|bits| bits.to_string() == length)?);
+    let address = parse_ip(address)?;
+    let bits = length.parse::<u8>().ok().filter(|bits| bits.to_string() == length)?;
     (bits <= width(address)).then_some(Value::Cidr(address, bits))
 }
 

@@ -109,7 +109,8 @@ fn last_index_of(text: &str, part: &str, to: usize) -> Value {
 }
 
 fn substring(text: &str, from: i64, to: i64) -> Result {
-    let (start, end) = (within(text, from)?, within(text, to)?);
+    let start = within(text, from)?;
+    let end = within(text, to)?;
     if start > end {
         return Err(EvalError::new(format!("invalid substring range. start: {from}, end: {to}")));
     }

@@ -52,7 +52,8 @@ pub fn clauses(template: &str) -> impl Iterator<Item = std::result::Result<Claus
 /// Parses the clause that follows a `%`, and also returns the remaining input.
 fn clause(text: &str) -> (std::result::Result<Clause, String>, &str) {
     let wrong = |why: String| (Err(format!("could not parse formatting clause: {why}")), "");
-    let (mut rest, mut precision) = (text, None);
+    let mut rest = text;
+    let mut precision = None;
     if let Some(after) = text.strip_prefix('.') {
         let Some(end) = after.find(|letter: char| !letter.is_ascii_digit()) else {
             return wrong("error while parsing precision: could not find end of precision specifier".to_owned());
@@ -105,7 +106,8 @@ pub fn refusal(clause: char, type_: &str) -> String {
 
 /// Substitutes `values` into a format string.
 pub fn format(template: &str, values: &[Value]) -> Result {
-    let (mut text, mut values) = (String::new(), values.iter().enumerate());
+    let mut text = String::new();
+    let mut values = values.iter().enumerate();
     let count = values.len();
     for part in pieces(template) {
         let place = match part {

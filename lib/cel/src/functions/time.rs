@@ -53,7 +53,8 @@ fn part(function: &str, time: DateTime) -> Option<Value> {
 /// Parses a zone name, or an offset such as `+01:00`.
 fn parse_zone(text: &str) -> Option<TimeZone> {
     if let Some((hours, minutes)) = text.split_once(':') {
-        let (hours, minutes): (i32, i32) = (hours.parse().ok()?, minutes.parse().ok()?);
+        let hours: i32 = hours.parse().ok()?;
+        let minutes: i32 = minutes.parse().ok()?;
         let sign: i64 = if text.starts_with('-') { -1 } else { 1 };
         let seconds = i64::from(hours).abs() * 3600 + i64::from(minutes) * 60;
         return jiff::tz::Offset::from_seconds(i32::try_from(seconds * sign).ok()?).ok().map(TimeZone::fixed);
@@ -106,7 +107,8 @@ pub fn parse_duration_in_words(text: &str) -> Option<SignedDuration> {
     if let Some(duration) = parse_duration(text) {
         return Some(duration);
     }
-    let (mut rest, mut sum) = (text, None);
+    let mut rest = text;
+    let mut sum = None;
     while let Some(start) = rest.find(|letter: char| letter.is_ascii_digit()) {
         let digits = &rest[start..];
         let (number, after) = digits.split_at(digits.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(digits.len()));

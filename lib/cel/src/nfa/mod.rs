@@ -171,7 +171,8 @@ impl Nfa {
 
     /// Iterates over non-overlapping matches, skipping an empty match directly after another match.
     pub fn find_each<'t>(&self, text: &'t str) -> impl Iterator<Item = &'t str> {
-        let (mut from, mut ended) = (0, None);
+        let mut from = 0;
+        let mut ended = None;
         std::iter::from_fn(move || {
             loop {
                 let (start, end) = (from <= text.len()).then(|| self.find(text, from))??;
@@ -189,8 +190,10 @@ impl Nfa {
     }
 
     fn search(&self, text: &str, from: usize, any: bool) -> Option<(usize, usize)> {
-        let (mut now, mut next) = (Threads::new(self.steps.len()), Threads::new(self.steps.len()));
-        let (mut found, mut at) = (None, from);
+        let mut now = Threads::new(self.steps.len());
+        let mut next = Threads::new(self.steps.len());
+        let mut found = None;
+        let mut at = from;
         // Caches each class's result for the current position, since most instructions of a repetition test the same class.
         let mut known = vec![(usize::MAX, false); self.classes.len()];
         let mut before = text[..from].chars().next_back();
@@ -305,7 +308,8 @@ mod tests {
             "(ab){0}c",
             "a{2,}",
         ] {
-            let (nfa, bytes) = (Nfa::compile(expression).unwrap(), Regex::new(expression).unwrap());
+            let nfa = Nfa::compile(expression).unwrap();
+            let bytes = Regex::new(expression).unwrap();
             for text in texts {
                 let expected = bytes.find(text).map(|found| (found.start(), found.end()));
                 assert_eq!(nfa.find(text, 0), expected, "{expression} in {text:?}");

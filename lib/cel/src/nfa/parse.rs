@@ -93,7 +93,8 @@ impl<'a> Parser<'a> {
     /// Parses alternatives up to the end of the group, which also ends the scope of inline flags.
     fn choice(&mut self) -> Result<Node, String> {
         let flags = self.flags;
-        let (mut choices, mut sequence) = (Vec::new(), Vec::new());
+        let mut choices = Vec::new();
+        let mut sequence = Vec::new();
         while let Some(letter) = self.rest.chars().next().filter(|letter| *letter != ')') {
             if letter == '|' {
                 self.take(1);
@@ -227,7 +228,8 @@ fn repeated(node: Node, repetition: &Repetition<'_>) -> Result<Node, String> {
 
 /// Returns the length of the bracketed class at the start of `text`, including nested classes.
 fn end_of_set(text: &str) -> usize {
-    let (mut depth, mut is_escaped) = (0_usize, false);
+    let mut depth = 0_usize;
+    let mut is_escaped = false;
     for (at, letter) in text.char_indices() {
         match letter {
             _ if is_escaped => {

@@ -12,7 +12,8 @@ async fn refused_connection_is_retried_on_another_endpoint() {
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let endpoints = [closed.local_addr().unwrap(), echo(false).await, echo(false).await];
-    let (mut proxy, mut responses) = (Proxy::new(forward_all(), &endpoints).await, String::new());
+    let mut proxy = Proxy::new(forward_all(), &endpoints).await;
+    let mut responses = String::new();
     for _ in 0..4 {
         responses += &proxy.check("POST a /", "Content-Length: 5\n\nhello", "hello").await;
     }
@@ -37,7 +38,8 @@ async fn only_idempotent_requests_are_repeated_when_a_pooled_connection_closes()
 async fn request_to_a_lost_node_moves_to_another_endpoint() {
     let (backend, address) = listen().await;
     let mut proxy = Proxy::new(forward_all(), &[address]).await;
-    let (mut client, _silent) = (proxy.open(GET).await, respond(&backend, "").await);
+    let mut client = proxy.open(GET).await;
+    let _silent = respond(&backend, "").await;
     proxy.apply(Update { lost: vec![address.ip()], ..shard("none", Value::Null, &[echo(false).await]) }).await;
     assert!(read_head(&mut client).await.starts_with("HTTP/1.1 200"));
 }
@@ -59,7 +61,8 @@ async fn changes_of_routes_and_endpoints_fail_no_request() {
 async fn replaced_proxy_passes_its_sockets_on_and_completes_its_requests() {
     let (backend, address) = listen().await;
     let mut old = Proxy::new(forward_all(), &[address]).await;
-    let (running, mut slow) = (old.open(GET).await, respond(&backend, "").await);
+    let running = old.open(GET).await;
+    let mut slow = respond(&backend, "").await;
     old.control = UnixStream::connect(old.directory.path().join("control")).await.unwrap();
     let (_, sockets) = control::greeting(&mut old.control).await.unwrap();
     control::request(&mut old.control, None, &[]).await.unwrap();

@@ -34,8 +34,10 @@ async fn malformed_and_oversized_requests_are_rejected() {
 async fn slow_clients_are_disconnected_but_clients_of_slow_backends_are_not() {
     let (backend, address) = listen().await;
     let proxy = Proxy::with_limits(IMPATIENT, forward_all(), &[address]).await;
-    let (waiting, mut slow_backend) = (proxy.open(&request("GET a /", "")).await, respond(&backend, "").await);
-    let (_http1, mut to_http1) = (proxy.open(&request("GET a /", "")).await, respond(&backend, ENDLESS).await);
+    let waiting = proxy.open(&request("GET a /", "")).await;
+    let mut slow_backend = respond(&backend, "").await;
+    let _http1 = proxy.open(&request("GET a /", "")).await;
+    let mut to_http1 = respond(&backend, ENDLESS).await;
     let (_http2, mut to_http2) = tokio::join!(Box::pin(protocols::call(proxy.open("").await, "/")), respond(&backend, ENDLESS));
     let (idle, _) = (proxy.open("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await, respond(&backend, "HTTP/1.0 204 OK\r\n\r\n").await);
     tokio::join!(

@@ -86,7 +86,8 @@ impl Proxy {
 
 /// `line` is `METHOD HOST PATH`. `rest` holds further header lines, and optionally a blank line and a body.
 fn request(line: &str, rest: &str) -> String {
-    let (words, end) = (line.split(' ').collect::<Vec<_>>(), if rest.contains("\n\n") { "" } else { "\n" });
+    let words = line.split(' ').collect::<Vec<_>>();
+    let end = if rest.contains("\n\n") { "" } else { "\n" };
     format!("{} {} HTTP/1.1\nHost: {}\nConnection: close\n{rest}{end}", words[0], words[2], words[1]).replace('\n', "\r\n")
 }
 
@@ -155,7 +156,8 @@ fn certificate(host: Host) -> Certificate {
 
 /// Starts a backend that streams the request's body and trailers back, and returns its headers with the prefix `got-`.
 async fn echo(is_tls: bool) -> SocketAddr {
-    let ((listener, address), table) = (listen().await, Arc::<Table>::default());
+    let (listener, address) = listen().await;
+    let table = Arc::<Table>::default();
     table.apply(&shard("", json!({ "certificates": [certificate(Host::Any)] }), &[])).unwrap();
     let acceptor = tls::acceptor(table, 443).unwrap();
     tokio::spawn(async move {

@@ -30,7 +30,8 @@ async fn every_client_protocol_reaches_every_backend_protocol() {
         ("Http2Tls", "https://a/ HTTP/2.0"),
     ];
     for (protocol, line) in cases {
-        let (route, endpoints) = (forward("/", json!({ "protocol": protocol })), [echo(protocol.ends_with("Tls")).await]);
+        let route = forward("/", json!({ "protocol": protocol }));
+        let endpoints = [echo(protocol.ends_with("Tls")).await];
         let mut proxy = Proxy::new(json!([route, with(route.clone(), "port", json!(443))]), &endpoints).await;
         proxy.apply(shard("tls", json!({ "certificates": [certificate(Host::Any)] }), &endpoints)).await;
         assert!(proxy.check("POST a /", "Content-Length: 5\n\nhello", line).await.contains("hello"));
@@ -80,7 +81,8 @@ async fn websocket_is_relayed_and_outlives_its_route() {
 
 #[tokio::test]
 async fn certificates_are_selected_by_name_and_replaced_under_open_connections() {
-    let (mut proxy, mut open) = (Proxy::new(json!([]), &[]).await, Vec::new());
+    let mut proxy = Proxy::new(json!([]), &[]).await;
+    let mut open = Vec::new();
     for _ in 0..2 {
         let certificates = [Host::OneLabel("test".into()), Host::Exact("a.test".into())].map(certificate);
         proxy.apply(shard("tls", json!({ "certificates": certificates }), &[])).await;

@@ -13,7 +13,8 @@ use crate::{dns::settings::tests::parse, index::tests::index};
 /// Starts an upstream server that counts queries and returns one A record if recursion is desired.
 async fn elsewhere() -> (SocketAddr, Arc<Mutex<usize>>) {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let (address, count) = (socket.local_addr().unwrap(), Arc::new(Mutex::new(0)));
+    let address = socket.local_addr().unwrap();
+    let count = Arc::new(Mutex::new(0));
     let counted = Arc::clone(&count);
     tokio::spawn(async move {
         let mut bytes = [0; 512];
@@ -114,7 +115,8 @@ async fn queries_with_edns_cookies_share_the_cache() {
     let (upstream, count) = elsewhere().await;
     let resolver = resolver(vec![upstream]);
     for cookie in 0..2 {
-        let (mut query, mut edns) = (Message::query(), Edns::new());
+        let mut query = Message::query();
+        let mut edns = Edns::new();
         query.metadata.recursion_desired = true;
         edns.options_mut().insert(EdnsOption::Unknown(10, vec![cookie; 8]));
         query.set_edns(edns);
@@ -215,7 +217,8 @@ async fn static_hosts_have_forward_and_reverse_records() {
 #[tokio::test]
 async fn a_cache_hit_does_not_extend_the_lifetime_of_the_response() {
     let resolver = resolver(Vec::new());
-    let (routes, key) = (resolver.router.current(), ("example.org".to_owned(), u16::from(RecordType::A)));
+    let routes = resolver.router.current();
+    let key = ("example.org".to_owned(), u16::from(RecordType::A));
     let mut response = Message::query();
     response.add_answer(WireRecord::from_rdata(fqdn("example.org").unwrap(), 600, RData::A(A::new(192, 0, 2, 1))));
     let stored_at = Instant::now();

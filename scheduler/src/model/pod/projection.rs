@@ -38,15 +38,18 @@ fn metadata(update: &Update<'_, Pod>) -> Option<Meta> {
 impl Pod {
     /// Equivalent to deserializing the object. `None` if a section is missing or invalid.
     pub fn project(update: &Update<'_, Self>) -> Option<Self> {
-        let (metadata, mut status) = (metadata(update)?, update.decode::<PodStatus>(SectionName::Status)?);
+        let metadata = metadata(update)?;
+        let mut status = update.decode::<PodStatus>(SectionName::Status)?;
         let allocations = status.take_allocations();
-        let (template, allocated) = (update.object.section(SectionName::Spec)?.view(|_| SpecTemplate), digest(&allocations));
+        let template = update.object.section(SectionName::Spec)?.view(|_| SpecTemplate);
+        let allocated = digest(&allocations);
         let memo = update.object.section(SectionName::Metadata)?.view(|_| Mutex::new(Vec::<Parsed>::new()));
         let mut memo = memo.lock();
         if let Some(known) = memo.iter().find(|known| Arc::ptr_eq(&known.template, &template) && known.allocated == allocated) {
             let previous = update.unchanged(SectionName::Spec).map(|previous| previous.spec.node_name.clone());
             let spec = PodSpec { node_name: previous.or_else(|| update.node_name())?, common: known.common.clone() };
-            let (extended, shape) = (known.extended.clone(), known.shape);
+            let extended = known.extended.clone();
+            let shape = known.shape;
             return Some(Self { metadata, spec, status, device_claims: Vec::new(), extended, shape });
         }
         let mut pod = Self::new(Raw { metadata, spec: update.decode(SectionName::Spec)?, status }, allocations);
@@ -56,7 +59,8 @@ impl Pod {
                 pod.spec.common = equal.common.clone();
             }
             memo.truncate(PARSED_MAX - 1);
-            let (common, extended) = (pod.spec.common.clone(), pod.extended.clone());
+            let common = pod.spec.common.clone();
+            let extended = pod.extended.clone();
             memo.insert(0, Parsed { template, allocated, common, extended, shape: pod.shape });
         }
         Some(pod)
@@ -96,7 +100,8 @@ mod tests {
     proptest! {
         #[test]
         fn projection_from_sections_equals_deserialization(versions in prop::collection::vec(0..256_u16, 1..24)) {
-            let (mut templates, mut history) = (Templates::default(), Vec::<(Encoded, Pod)>::new());
+            let mut templates = Templates::default();
+            let mut history = Vec::<(Encoded, Pod)>::new();
             for bits in versions {
                 let object = pod(bits, &mut templates);
                 let previous = history.last().map(|last| (&last.0, &last.1));

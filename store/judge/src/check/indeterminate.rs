@@ -19,7 +19,8 @@ pub fn settle(history: &[Operation], truth: &EventHistory) -> Result<Vec<Operati
         history.iter().filter_map(|operation| Some((written(operation)?, operation))).collect();
     let puts: BTreeMap<(Key, Value), i64> =
         truth.values().flatten().filter_map(|event| Some(((event.key, event.entry?.value), event.revision))).collect();
-    let (mut model, mut last_begin) = (Model::default(), 0);
+    let mut model = Model::default();
+    let mut last_begin = 0;
     for (revision, events) in truth {
         let wanted = after(&model, *revision, events);
         let fits = |operation: &Operation| {

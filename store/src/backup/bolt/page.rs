@@ -139,7 +139,8 @@ pub enum Node<'a> {
 /// Decodes a branch or leaf page, including its overflow pages. The error describes the corruption.
 pub fn decode(page: &[u8]) -> Result<Node<'_>, &'static str> {
     const SHORT: &str = "it is truncated";
-    let (kind, count) = (u16_at(page, 8).ok_or(SHORT)?, usize::from(u16_at(page, 10).ok_or(SHORT)?));
+    let kind = u16_at(page, 8).ok_or(SHORT)?;
+    let count = usize::from(u16_at(page, 10).ok_or(SHORT)?);
     // The minimum offset of the next key. bbolt stores keys consecutively, and enforcing this prevents overlapping entries.
     let mut from = HEAD + count * ELEMENT;
     let mut next = |element: usize, place: usize, key: u32, value: u32| -> Option<(&[u8], &[u8])> {
@@ -238,7 +239,8 @@ impl PageBuilder {
         page.reserve(pages * PAGE_BYTES - HEAD);
         let mut place = self.elements.len() * ELEMENT;
         for element in &self.elements {
-            let (position, key) = (narrow(place).to_le_bytes(), narrow(element.key_bytes).to_le_bytes());
+            let position = narrow(place).to_le_bytes();
+            let key = narrow(element.key_bytes).to_le_bytes();
             if self.kind == Kind::Branch {
                 page.extend_from_slice(&[position, key].concat());
                 page.extend_from_slice(&element.child_or_flags.to_le_bytes());

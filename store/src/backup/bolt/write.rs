@@ -63,7 +63,8 @@ struct Pages<W> {
 
 impl<W: Write> Pages<W> {
     fn put(&mut self, page: Vec<u8>) -> io::Result<u64> {
-        let (id, page) = (self.next, padded(page));
+        let id = self.next;
+        let page = padded(page);
         self.file.write_all(&page)?;
         self.next += (page.len() / PAGE_BYTES) as u64;
         Ok(id)

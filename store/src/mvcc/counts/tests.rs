@@ -38,7 +38,8 @@ impl Store {
 
     /// In one revision, deletes each given key if it exists and creates it otherwise.
     fn toggle(&mut self, numbers: impl IntoIterator<Item = u16>) {
-        let (revision, mut keys) = (self.last() + 1, self.keys(self.last()).clone());
+        let revision = self.last() + 1;
+        let mut keys = self.keys(self.last()).clone();
         for key in numbers.into_iter().map(key) {
             let is_new = !keys.remove(&key) && keys.insert(key.clone());
             self.counts.note(revision, &key, if is_new { 1 } else { -1 });

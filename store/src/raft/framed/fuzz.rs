@@ -21,6 +21,7 @@ pub fn messages(stream: &[u8]) -> usize {
 }
 
 fn decode<M: Message + Default>(stream: &[u8]) -> Vec<M> {
-    let (mut codec, mut bytes) = (Messages::<M>::new(Other::Known(Peers::default().of(1))), BytesMut::from(stream));
+    let mut codec = Messages::<M>::new(Other::Known(Peers::default().of(1)));
+    let mut bytes = BytesMut::from(stream);
     std::iter::from_fn(|| codec.decode(&mut bytes).ok().flatten()).collect()
 }

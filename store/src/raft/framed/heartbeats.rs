@@ -44,7 +44,8 @@ impl Heartbeats {
         request: pb::AppendRequest,
     ) -> Result<pb::AppendResponse, IoError> {
         let call = || -> Calling {
-            let (network, url) = (network.clone(), url.to_owned());
+            let network = network.clone();
+            let url = url.to_owned();
             Box::pin(async move { super::dial(&network, member, &url, Purpose::Appends).await })
         };
         self.send_by(call, request, &network.counters_of(member).round_trip).await
@@ -140,7 +141,8 @@ mod tests {
         }
 
         fn call(&self) -> Calling {
-            let (handshake, round_trip) = (self.handshake, self.round_trip);
+            let handshake = self.handshake;
+            let round_trip = self.round_trip;
             self.calls.fetch_add(1, Ordering::Relaxed);
             Box::pin(async move {
                 sleep(handshake).await;
@@ -174,7 +176,9 @@ mod tests {
 
     /// Sends `count` heartbeats, one per interval. Returns the index in each response, or `None` on timeout.
     async fn heard(peer: &Peer, count: u64) -> Vec<Option<u64>> {
-        let (mut heartbeats, counters, mut received) = (Heartbeats::default(), Peers::default().of(1), vec![]);
+        let mut heartbeats = Heartbeats::default();
+        let counters = Peers::default().of(1);
+        let mut received = vec![];
         for index in 0..count {
             let previous = Some(pb::LogId { index, ..Default::default() });
             let request = pb::AppendRequest { previous, ..Default::default() };

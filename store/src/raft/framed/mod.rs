@@ -183,12 +183,14 @@ mod tests {
     #[test]
     fn messages_are_decoded_across_chunk_boundaries() {
         let request = |bytes| pb::ProposeRequest { term: 3, leader: 1, batch: vec![7; bytes].into() };
-        let (mut codec, mut sent) = (messages(), BytesMut::new());
+        let mut codec = messages();
+        let mut sent = BytesMut::new();
         for bytes in [0, 5, 3 * READ_BYTES] {
             codec.encode(request(bytes), &mut sent).unwrap();
         }
         for chunk in [1, 2, 4096, sent.len()] {
-            let (mut arrived, mut found) = (BytesMut::new(), Vec::new());
+            let mut arrived = BytesMut::new();
+            let mut found = Vec::new();
             for chunk in sent.chunks(chunk) {
                 arrived.extend_from_slice(chunk);
                 while let Some(message) = codec.decode(&mut arrived).unwrap() {

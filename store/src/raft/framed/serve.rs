@@ -44,7 +44,9 @@ pub fn sort(
     tokio::spawn(async move {
         while let Some(accepted) = incoming.recv().await {
             let Ok(connection) = accepted else { continue };
-            let (core, raft, others) = (core.clone(), engine.raft.clone(), others.clone());
+            let core = core.clone();
+            let raft = engine.raft.clone();
+            let others = others.clone();
             tokio::spawn(async move {
                 let stop = core.stop.clone();
                 drop(stop.run_until_cancelled(answer(core, raft, connection, others)).await);
@@ -104,7 +106,8 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
     let messages = FramedRead::new(read, Messages::<pb::AppendRequest>::new(caller.clone()));
     let answers = FramedWrite::new(write, Messages::<pb::AppendRequest>::new(caller));
     let flags = Arc::new(Mutex::new(VecDeque::new()));
-    let (saying, network) = (flags.clone(), core.network.clone());
+    let saying = flags.clone();
+    let network = core.network.clone();
     let read = move |message: Result<pb::AppendRequest, IoError>| {
         let message = message.ok().filter(|message| !network.is_foreign(message.cluster))?;
         saying.lock().push_back(AppendFlags { is_unanswered: message.unanswered, is_cut_off: message.cut_off });

@@ -98,7 +98,9 @@ impl Files {
             let newest = create(folder, blank, 1, 0, &index)?;
             return Ok(Self::of(folder, newest, (index, BTreeMap::new()), metrics, lock));
         };
-        let (mut index, mut files, mut newest) = (Index::new(oldest), BTreeMap::new(), None);
+        let mut index = Index::new(oldest);
+        let mut files = BTreeMap::new();
+        let mut newest = None;
         for (sequence, is_last) in sequences.iter().map(|sequence| (*sequence, Some(sequence) == sequences.last())) {
             let before = newest.take().map(|before: Newest| {
                 index.next_segment();

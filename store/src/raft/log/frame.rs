@@ -310,7 +310,8 @@ mod tests {
         let expected = [Part::Begin(4711)].into_iter().chain(records.map(Part::Record)).chain([Part::Entry(places[0])]);
         assert_eq!(parts, expected.collect::<Vec<_>>());
         assert_eq!(next, bytes.len());
-        let (from, length) = (places[0].offset as usize, places[0].length as usize);
+        let from = places[0].offset as usize;
+        let length = places[0].length as usize;
         assert_eq!(&bytes[from..from + length], b"entry");
         assert_eq!(
             parse_at(&bytes, 0, SEQUENCE + 1),

@@ -134,7 +134,8 @@ impl Index {
         let start = start.max(self.purged_upto.map_or(0, |upto| upto + 1));
         let mut found = Vec::new();
         for (segment, run) in (self.oldest..).zip(&self.runs) {
-            let (from, to) = (start.max(run.first), end.min(run.next()));
+            let from = start.max(run.first);
+            let to = end.min(run.next());
             for index in from..to.max(from) {
                 let Some((offset, length)) = usize::try_from(index - run.first).ok().and_then(|at| run.places.get(at)) else {
                     break;

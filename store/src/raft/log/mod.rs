@@ -113,7 +113,8 @@ impl LogStore {
 
     /// Reads the entries in `start..end` from the cache or the disk. Blocks for entries that are not cached.
     fn entries(&self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
-        let (mut entries, mut next) = (Vec::new(), start);
+        let mut entries = Vec::new();
+        let mut next = start;
         loop {
             let cached = self.shared.memory.lock().read(next, end);
             match cached {
@@ -137,7 +138,8 @@ impl LogStore {
 
     /// Reads as many entries as fit in one append; none if the entry at `start` is missing.
     fn append_from(&self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
-        let (mut fitting, mut bytes) = (Vec::new(), 0);
+        let mut fitting = Vec::new();
+        let mut bytes = 0;
         let mut next = start;
         while next < end {
             let found = self.entries(next, end.min(next + ENTRIES_READ))?;

@@ -153,7 +153,8 @@ mod tests {
     fn segment_needed_early_is_used_without_waiting_for_fill() {
         let directory = tempfile::tempdir().unwrap();
         let mut spare = Spare::new(directory.path());
-        let (path, capacity) = (directory.path().to_owned(), LOG_SEGMENT_BYTES + 1);
+        let path = directory.path().to_owned();
+        let capacity = LOG_SEGMENT_BYTES + 1;
         spare.begin(move |is_over| {
             let deadline = Instant::now() + Duration::from_secs(60);
             while !is_over.load(Ordering::Relaxed) {

@@ -9,7 +9,8 @@ const NEXT: LeaderId = LeaderId { term: 3, node_id: 1 };
 
 #[test]
 fn deadline_starts_at_first_scan_of_lease_and_resets_on_leader_change() {
-    let (mut deadlines, now) = (Deadlines::default(), Instant::now());
+    let mut deadlines = Deadlines::default();
+    let now = Instant::now();
     let two = [((1, 7), 5, 5), ((2, 7), 60, 60)];
     assert!(deadlines.begin(FIRST));
     assert!(deadlines.expired(&two, now).is_empty());
@@ -21,7 +22,8 @@ fn deadline_starts_at_first_scan_of_lease_and_resets_on_leader_change() {
 
 #[test]
 fn renewal_before_new_leaders_first_scan_is_kept() {
-    let (mut deadlines, now) = (Deadlines::default(), Instant::now());
+    let mut deadlines = Deadlines::default();
+    let now = Instant::now();
     assert!(deadlines.begin(FIRST));
     // The last checkpoint left this lease ten seconds. Its holder renews before the first scan.
     let noted = ((1, 7), 1000, 10);
@@ -32,7 +34,8 @@ fn renewal_before_new_leaders_first_scan_is_kept() {
 
 #[test]
 fn expired_lease_cannot_be_renewed() {
-    let (begin, lease) = (Instant::now(), ((1, 7), 5, 5));
+    let begin = Instant::now();
+    let lease = ((1, 7), 5, 5);
     for (leader, after, renew, end) in [
         (FIRST, 4, false, Some(5)),
         (FIRST, 4, true, Some(9)),
@@ -59,7 +62,8 @@ fn regranted_lease_id_gets_a_new_deadline() {
 
 #[test]
 fn quorum_loss_extends_only_leases_about_to_expire() {
-    let (mut deadlines, now) = (Deadlines::default(), Instant::now());
+    let mut deadlines = Deadlines::default();
+    let now = Instant::now();
     let leases = [((1, 7), 4, 4), ((2, 7), 5, 5), ((3, 7), 60, 60)];
     deadlines.expired(&leases, now);
     deadlines.look(false, now + seconds(4));
@@ -71,7 +75,8 @@ fn quorum_loss_extends_only_leases_about_to_expire() {
 fn no_lease_expires_during_a_leader_stall() {
     let leases = [((1, 7), 2, 2), ((2, 7), 5, 5)];
     for holder_is_first in [false, true] {
-        let (mut deadlines, now) = (Deadlines::default(), Instant::now());
+        let mut deadlines = Deadlines::default();
+        let now = Instant::now();
         deadlines.begin(FIRST);
         deadlines.expired(&leases, now);
         deadlines.look(true, now + seconds(2));
@@ -108,7 +113,8 @@ fn new_leader_resumes_long_leases_from_checkpoints() {
 
 #[test]
 fn all_long_leases_are_checkpointed_in_batches() {
-    let (mut deadlines, now) = (Deadlines::default(), Instant::now());
+    let mut deadlines = Deadlines::default();
+    let now = Instant::now();
     let leases: Vec<Lease> = (1..=2500).map(|id| ((id, 7), 1000, 1000)).collect();
     deadlines.expired(&leases, now);
     let notes = deadlines.checkpoints(&leases, now + CHECKPOINT_INTERVAL);
@@ -144,11 +150,16 @@ proptest! {
         ttl in prop_oneof![2..6_u32, 301..1000_u32],
         steps in prop::collection::vec(step(), 0..60),
     ) {
-        let (mut deadlines, mut leader, mut now) = (Deadlines::default(), FIRST, Instant::now());
-        let (whole, mut lease) = (seconds(ttl.into()), ((1, 7), i64::from(ttl), i64::from(ttl)));
+        let mut deadlines = Deadlines::default();
+        let mut leader = FIRST;
+        let mut now = Instant::now();
+        let whole = seconds(ttl.into());
+        let mut lease = ((1, 7), i64::from(ttl), i64::from(ttl));
         // `promised` is the deadline promised to the holder. `latest` is the latest allowed expiry, set once this leader has seen
         // the lease. `was_over` is whether the lease was reported as expired.
-        let (mut promised, mut latest, mut was_over) = (now + whole, None, false);
+        let mut promised = now + whole;
+        let mut latest = None;
+        let mut was_over = false;
         for step in steps {
             match step {
                 Step::Pass(part) => now += part * ttl,

@@ -53,7 +53,8 @@ fn apply_to_both(real: &mut Real, model: &mut Model, transactions: impl IntoIter
 
 /// Returns a state and a model with the even keys below 100, with many ties on the sort targets.
 fn filled() -> (Real, Model) {
-    let (mut real, mut model) = (Real::new(), Model::new());
+    let mut real = Real::new();
+    let mut model = Model::new();
     let puts = |step: usize| (0..70).map(move |number| number * 37 % 50 * 2).skip(step * 10).take(10);
     let writes = (0..7).map(|step| transaction(puts(step).map(|number| put(number, (number % 7).to_string(), 0))));
     apply_to_both(&mut real, &mut model, writes);
@@ -88,7 +89,8 @@ fn all_range_variants_see_pending_writes() {
 fn range_comparison_must_hold_for_every_key() {
     let (mut real, mut model) = filled();
     let below_nine = |(from, to)| {
-        let (result, target) = (CompareResult::Less as i32, CompareTarget::Value as i32);
+        let result = CompareResult::Less as i32;
+        let target = CompareTarget::Value as i32;
         let target_union = Some(TargetUnion::Value("9".into()));
         let compare = vec![pb::Compare { result, target, key: key(from), target_union, range_end: key(to) }];
         pb::TxnRequest { compare, ..Default::default() }
@@ -146,14 +148,16 @@ fn single_key_history_does_not_use_revision_index() {
     let (mut real, mut model) = filled();
     let again = (0..=WATCH_BATCH_EVENTS_MAX).map(|_| transaction([put(2, "", 0)]));
     apply_to_both(&mut real, &mut model, [changes()].into_iter().chain(again).chain([changes()]));
-    let (database, last) = (real.state.as_ref().unwrap().database(), model.revision());
+    let database = real.state.as_ref().unwrap().database();
+    let last = model.revision();
     let mut batch = rocksdb::WriteBatch::default();
     batch.delete_range_cf(&database.family(REVISIONS).unwrap(), keys::revision(0, 0), keys::revision(i64::MAX, 0));
     database.write(batch).unwrap();
     for number in [0, 1, 2, 6, 200] {
         let one = KeyRange::new(&key(number), &Bytes::new());
         for (from, to) in [(1, last), (2, 8), (9, 9), (last - 1, last)] {
-            let (mut events, mut next) = (vec![], from);
+            let mut events = vec![];
+            let mut next = from;
             while next <= to {
                 let batch = history::read(&database, &one, next, to).unwrap();
                 assert!(batch.events.len() <= WATCH_BATCH_EVENTS_MAX && batch.next <= to + 1);

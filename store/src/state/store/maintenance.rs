@@ -43,7 +43,9 @@ impl State {
 
     /// Runs one pass. Returns false if it was cancelled or failed.
     fn clean_alone(&self, pace: &Pace) -> bool {
-        let (mut cleaning, compacted, database) = (Cleaning::begin(&self.changes), self.compacted(), self.database());
+        let mut cleaning = Cleaning::begin(&self.changes);
+        let compacted = self.compacted();
+        let database = self.database();
         let rest = |removed| {
             cleaning.removed(removed);
             // Stop if a snapshot has replaced the database.
@@ -165,7 +167,8 @@ mod tests {
 
     #[test]
     fn snapshot_install_wakes_parked_watch() {
-        let (mut sender, mut receiver) = (Real::new(), Real::new());
+        let mut sender = Real::new();
+        let mut receiver = Real::new();
         let put = |key: &'static str| Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() });
         sender.apply(&[put("other"), put("watched"), put("other")]);
         receiver.apply(&[put("other")]);
@@ -186,7 +189,8 @@ mod tests {
             auth(Change::UserAdd(pb::AuthUserAddRequest { name: "u".into(), ..Default::default() })),
             auth(Change::Token(AuthToken { user: "u".into(), token: "t".into() })),
         ];
-        let (mut sender, mut receiver) = (Real::new(), Real::new());
+        let mut sender = Real::new();
+        let mut receiver = Real::new();
         sender.apply(&login);
         receiver.apply(&login);
         let state = receiver.state.clone().unwrap();

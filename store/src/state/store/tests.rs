@@ -58,7 +58,8 @@ fn revoking_lease_with_many_keys_does_not_block_other_tasks() {
     real.apply(&[Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 })]);
     real.apply(&(0..=IN_PLACE_KEYS_MAX).map(put).collect::<Vec<_>>());
     let real = Arc::new(Mutex::new(real));
-    let (database, ending) = (real.lock().state.as_ref().unwrap().database(), real.clone());
+    let database = real.lock().state.as_ref().unwrap().database();
+    let ending = real.clone();
     let end = move || drop(ending.lock().apply(&[Operation::LeaseRevoke(LeaseRevoke { id: 1, granted: 0 })]));
     assert!(lets_others_run(database.counts.lock(), end));
     assert_eq!(database.keys(), 0);

@@ -37,7 +37,8 @@ fn alarm_of_removed_member_stays_cleared_after_restart() {
         Payload::Membership(Membership::new_with_defaults(vec![voters], members.iter().copied()))
     };
     let raise = || {
-        let (action, alarm) = (pb::alarm_request::AlarmAction::Activate as i32, pb::AlarmType::Corrupt as i32);
+        let action = pb::alarm_request::AlarmAction::Activate as i32;
+        let alarm = pb::AlarmType::Corrupt as i32;
         Operation::Alarm(pb::AlarmRequest { action, member_id: 2, alarm })
     };
     real.index += 1;

@@ -34,7 +34,8 @@ async fn compaction_during_running_cleanup_is_also_cleaned_up() {
     let all = state.database().bytes();
     let compact = |revision| Operation::Compact(pb::CompactionRequest { revision, physical: false });
     real.apply(&[compact(150)]);
-    let (first, pace) = (state.clone(), Pace { step: 1, pause: Duration::from_millis(1), ..Pace::default() });
+    let first = state.clone();
+    let pace = Pace { step: 1, pause: Duration::from_millis(1), ..Pace::default() };
     let cleaning = tokio::task::spawn_blocking(move || first.clean(&pace));
     while !state.database().torn.load(Ordering::Relaxed) && !cleaning.is_finished() {
         tokio::task::yield_now().await;
@@ -47,7 +48,8 @@ async fn compaction_during_running_cleanup_is_also_cleaned_up() {
 
 #[test]
 fn replaced_state_is_deleted_after_its_last_reader() {
-    let (mut real, mut sender) = (Real::new(), Real::new());
+    let mut real = Real::new();
+    let mut sender = Real::new();
     let put = [Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() })];
     real.apply(&put);
     let state = real.state.clone().unwrap();

@@ -48,7 +48,8 @@ pub fn two_of_five_voters_cannot_commit_in_any_ack_order(root: &Path) -> Result<
 /// follower has restarted and reported its shorter log in a heartbeat response. The third member is down.
 pub fn ack_from_before_follower_log_reversion_is_ignored(root: &Path) -> Result<()> {
     let (mut cluster, [leader, follower, third]) = Cluster::led(root, slow_elections)?;
-    let (disk, terms) = (cluster.members[follower].disk.clone(), cluster.terms());
+    let disk = cluster.members[follower].disk.clone();
+    let terms = cluster.terms();
     cluster.stop(third)?;
     disk.ignores_sync.store(true, Ordering::SeqCst);
     cluster.write(leader, "counted", 20)?;

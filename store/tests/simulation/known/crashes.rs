@@ -19,7 +19,8 @@ const PARTS: u64 = 8;
 /// survive.
 pub fn single_member_keeps_acknowledged_writes_after_power_loss(root: &Path) -> Result<()> {
     let (mut cluster, [lone]) = Cluster::led(root, |_| {})?;
-    let (mut lost, mut answered) = (0, 0);
+    let mut lost = 0;
+    let mut answered = 0;
     for moment in 1..SYNC_MS + 4 {
         *cluster.members[lone].disk.stall_ms.lock() = SYNC_MS;
         let before = cluster.at(lone)?.revision();

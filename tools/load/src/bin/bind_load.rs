@@ -47,7 +47,8 @@ async fn main() -> Result<()> {
     let [kubeconfig, nodes, pods] = arguments.as_slice() else {
         anyhow::bail!("usage: bind_load KUBECONFIG NODES PODS");
     };
-    let (nodes, pods): (usize, usize) = (nodes.parse().context("NODES")?, pods.parse().context("PODS")?);
+    let nodes: usize = nodes.parse().context("NODES")?;
+    let pods: usize = pods.parse().context("PODS")?;
     let client = Client::https(configuration(kubeconfig)?, "load")?;
     // A server without controllers does not create the default ServiceAccount.
     match client.create::<Value>(SERVICE_ACCOUNTS, NAMESPACE, &json!({"metadata": {"name": "default"}})).await {
@@ -72,7 +73,8 @@ async fn create_node(client: &Client, number: usize) -> Result<()> {
 async fn measure(client: &Client, pods: usize) -> Result<()> {
     let mut params = WatchParams { field_selector: "spec.nodeName!=".into(), ..WatchParams::default() };
     let mut watch = client.watch(PODS, NAMESPACE, &params).await?;
-    let (cpu, began) = (ServerCpu::sample()?, Instant::now());
+    let cpu = ServerCpu::sample()?;
+    let began = Instant::now();
     let sent = Mutex::new(vec![began; pods]);
     let create = async |number: usize| {
         sent.lock()[number] = Instant::now();

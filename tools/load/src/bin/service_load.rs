@@ -79,7 +79,9 @@ async fn measure(client: &Client, count: u32, node: Ipv4Addr) -> Result<()> {
     let first = change(client, address, node).await?;
     print("first", &mut [first], first);
     tokio::time::sleep(CHANGE_PAUSE).await;
-    let (cpu, began, mut times) = (ServerCpu::sample()?, Instant::now(), Vec::new());
+    let cpu = ServerCpu::sample()?;
+    let began = Instant::now();
+    let mut times = Vec::new();
     for _ in 0..count {
         times.push(change(client, address, node).await?);
         tokio::time::sleep(CHANGE_PAUSE).await;

@@ -65,8 +65,10 @@ fn unscheduled(pod: &Value, message: &str) -> String {
 }
 
 fn container_cause(container: &Value, pod: &Value, events: &[Value], probe: Option<&str>) -> Option<String> {
-    let (name, state) = (text(container, "/name"), &container["state"]);
-    let (reason, message) = (text(state, "/waiting/reason"), text(state, "/waiting/message"));
+    let name = text(container, "/name");
+    let state = &container["state"];
+    let reason = text(state, "/waiting/reason");
+    let message = text(state, "/waiting/message");
     if IMAGE_ERRORS.contains(&reason) {
         let failed = events.iter().rev().find(|event| {
             text(event, "/involvedObject/uid") == meta::uid(pod) && text(event, "/message").starts_with("Failed to pull image")

@@ -33,7 +33,8 @@ pub fn patch(object: &Value, manager: &str) -> Option<Patch> {
 /// manager owns.
 pub fn without_dropped_fields(object: &Value) -> Value {
     let annotation = FieldSet::of(&[&["metadata", "annotations", LAST_APPLIED]]);
-    let (mut dropped, mut kept) = (FieldSet::default(), annotation.clone());
+    let mut dropped = FieldSet::default();
+    let mut kept = annotation.clone();
     for entry in items(&object["metadata"]["managedFields"]) {
         let fields = FieldSet::decode(&entry["fieldsV1"]).unwrap_or_default();
         if entry["operation"] == "Update" && fields.intersects(&annotation) {

@@ -97,7 +97,8 @@ impl Applied {
 impl Arguments {
     /// Applies the manifests. Without `--atomic` it continues after an object that fails.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
-        let (dry_run, waits) = (self.dry_run.mode, self.atomic || self.wait);
+        let dry_run = self.dry_run.mode;
+        let waits = self.atomic || self.wait;
         ensure!(!waits || dry_run == DryRun::None, "--wait and --atomic cannot be used with --dry-run");
         let mut reporter = Reporter::new(&self.output, dry_run)?.into_list();
         let options = Options {
@@ -118,7 +119,8 @@ impl Arguments {
         }
 
         let mut interrupts = if self.atomic { Interrupts::catch()? } else { Interrupts::default() };
-        let (mut applied, mut entries) = (Applied::default(), InOrder::default());
+        let mut applied = Applied::default();
+        let mut entries = InOrder::default();
         for stage in stages::plan(&manifests, &session.namespace) {
             let batch: Vec<&Manifest> = stage.iter().map(|index| &manifests[*index]).collect();
             let Some(written) = interrupts.defer(Box::pin(writer.apply(&batch))).await else {

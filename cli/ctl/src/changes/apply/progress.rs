@@ -86,7 +86,8 @@ pub async fn wait(session: &Session, applied: Vec<Object>, has_changed: bool, ti
     progress.diagnose(session).await;
     progress.show();
     let error = |workload: &Workload| {
-        let (name, description) = (display_name(&workload.applied, &session.namespace), workload.describe());
+        let name = display_name(&workload.applied, &session.namespace);
+        let description = workload.describe();
         match workload.state {
             State::Failed(_) => Some(anyhow!("{name} failed: {description}")),
             State::Pending(_) if has_timed_out => Some(anyhow!("{name} is not ready after {limit:?}: {description}")),
@@ -136,7 +137,8 @@ impl Progress {
                 session.client.list_and_watch(target.list_request()).map(move |change| (index, change))
             });
         let mut changes = stream::select_all(watches);
-        let (mut ready_since, mut next_diagnosis) = (None, Instant::now() + DIAGNOSIS_INTERVAL);
+        let mut ready_since = None;
+        let mut next_diagnosis = Instant::now() + DIAGNOSIS_INTERVAL;
         while !self.workloads.iter().any(|workload| matches!(workload.state, State::Failed(_))) {
             ready_since = self.workloads.iter().all(Workload::is_ready).then(|| ready_since.unwrap_or_else(Instant::now));
             tokio::select! {
@@ -204,7 +206,8 @@ impl Progress {
             let mut events = HashMap::new();
             for workload in stuck.into_iter().take(DIAGNOSES_MAX) {
                 workload.diagnosed = Some(Instant::now());
-                let (live, namespace) = (&workload.live, workload.live.namespace().to_owned());
+                let live = &workload.live;
+                let namespace = workload.live.namespace().to_owned();
                 if !events.contains_key(&namespace) {
                     events.insert(namespace.clone(), warnings(session, &namespace).await);
                 }

@@ -132,8 +132,8 @@ impl<'a> Writer<'a> {
     pub async fn apply(&mut self, manifests: &[&Manifest]) -> Vec<Entry> {
         let mut entries = self.apply_once(manifests).await;
         for (entry, manifest) in entries.iter_mut().zip(manifests) {
-            let (may_retry, mut attempts) =
-                (self.options.is_conditional && meta::resource_version(&manifest.value).is_empty(), 0);
+            let may_retry = self.options.is_conditional && meta::resource_version(&manifest.value).is_empty();
+            let mut attempts = 0;
             while may_retry && attempts < RETRIES_MAX && matches!(entry, Entry::Failed { error, .. } if is_outdated(error)) {
                 requests::back_off(&mut attempts).await;
                 *entry = self.apply_once(&[manifest]).await.remove(0);
@@ -157,7 +157,8 @@ impl<'a> Writer<'a> {
     async fn apply_once(&mut self, manifests: &[&Manifest]) -> Vec<Entry> {
         let tasks = self.prepare(manifests).await;
         let streamed: Vec<&Object> = tasks.iter().flatten().filter(|task| task.is_streamed).map(|task| &task.object).collect();
-        let (options, force) = (self.write_options(SERVER_SIDE_MANAGER), self.method.force_conflicts);
+        let options = self.write_options(SERVER_SIDE_MANAGER);
+        let force = self.method.force_conflicts;
         let mut responses = requests::apply_many(self.session, &streamed, &options, force).await.into_iter();
         let this = &*self;
         let writes = tasks.into_iter().map(|task| {
@@ -195,7 +196,8 @@ impl<'a> Writer<'a> {
         let valid: Vec<&Object> = objects.iter().flatten().filter(|_| needs_live).collect();
         let mut lives = requests::read_many(self.session, &valid).await.into_iter();
         let task = |(object, manifest): (Result<Object>, &&'m Manifest)| {
-            let (object, source) = (object?, &manifest.source);
+            let object = object?;
+            let source = &manifest.source;
             let live = lives.next().transpose().with_context(|| format!("error when retrieving the object of {source}"))?;
             Ok(self.task(source, object, live.flatten()))
         };
@@ -291,7 +293,8 @@ impl<'a> Writer<'a> {
     /// the manifest are removed.
     async fn applied_on_server(&self, object: &Object, response: Result<api::WriteResponse>) -> Result<Written> {
         let response = response?;
-        let (mut after, mut outcome) = (requests::decode(object, &response)?, response.outcome());
+        let mut after = requests::decode(object, &response)?;
+        let mut outcome = response.outcome();
         let options = self.write_options(SERVER_SIDE_MANAGER);
         if migration::patch(&after.value, &options.field_manager).is_some() {
             if options.dry_run {
@@ -311,7 +314,8 @@ impl<'a> Writer<'a> {
     /// Migrates field ownership from client-side to server-side apply. Retries on conflict, because controllers react to the
     /// first apply by updating the object's status.
     async fn migrate(&self, object: &Object, applied: &Object, options: &api::WriteOptions) -> Result<Object> {
-        let (mut live, mut attempts) = (applied.clone(), 0);
+        let mut live = applied.clone();
+        let mut attempts = 0;
         loop {
             match self.migrate_once(object.clone(), &mut live, options).await {
                 Err(error) if is_outdated(&error) && attempts < RETRIES_MAX => requests::back_off(&mut attempts).await,

@@ -21,7 +21,10 @@ impl Files for Disk {
 
     fn tree(&self, path: &Path) -> io::Result<Vec<File>> {
         let root = fs::canonicalize(path)?;
-        let (mut files, mut pending, mut entries, mut budget) = (Vec::new(), vec![root.clone()], 0, BYTES_MAX);
+        let mut files = Vec::new();
+        let mut pending = vec![root.clone()];
+        let mut entries = 0;
+        let mut budget = BYTES_MAX;
         while let Some(path) = pending.pop() {
             let refuse = |problem: &str| io::Error::other(format!("{} {problem}", path.display()));
             // Such a link would upload a file that Docker's bind mount does not expose.

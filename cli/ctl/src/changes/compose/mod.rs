@@ -133,7 +133,8 @@ impl Arguments {
                         "no such service: {service}"
                     );
                 }
-                let (selector, tail) = (stack.selector(&services), format!("--tail={}", tail.map_or(-1, i64::from)));
+                let selector = stack.selector(&services);
+                let tail = format!("--tail={}", tail.map_or(-1, i64::from));
                 let mut words = vec!["-l", &selector, &tail, "--prefix", "--ignore-errors", "--max-log-requests=100"];
                 words.extend(follow.then_some("--follow").into_iter().chain(timestamps.then_some("--timestamps")));
                 Box::pin(parse::<logs::Arguments>(&words)?.run(&stack.session)).await?;

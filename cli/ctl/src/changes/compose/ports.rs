@@ -92,7 +92,8 @@ async fn yielded_ingress_ports(stack: &Stack) -> Vec<u16> {
 /// Applies where the nodes' addresses serve as the load balancer. For a user who cannot list all Services, [`wait`] reports it.
 async fn check_free_on_nodes(stack: &Stack, desired: &[Object]) -> Result<()> {
     let Ok(all) = stack.session.list(&Target::all(&ResourceType::builtin(&SERVICES), "")).await else { return Ok(()) };
-    let (own, wanted) = (stack.list(&[SERVICES]).await?, published(desired));
+    let own = stack.list(&[SERVICES]).await?;
+    let wanted = published(desired);
     for service in all.items.iter().filter(|service| true_condition(&service.value, "kontiki.io/NodeAddresses").is_some()) {
         let is_own = own.iter().any(|own| own.uid() == service.uid());
         for &(protocol, port) in &wanted {
@@ -107,7 +108,8 @@ async fn check_free_on_nodes(stack: &Stack, desired: &[Object]) -> Result<()> {
 /// Waits until the LoadBalancer Services among `objects` have an address.
 pub async fn wait(stack: &Stack, objects: &[Object], timeout: Duration) -> Result<()> {
     for service in balanced(objects) {
-        let (reference, mut cause) = (service.reference(), String::new());
+        let reference = service.reference();
+        let mut cause = String::new();
         let assigned = requests::watch_until(&stack.session, service, |live| {
             let live = live.unwrap_or_default();
             live["status"]["conditions"][0]["message"].as_str().unwrap_or("no load balancer serves it").clone_into(&mut cause);

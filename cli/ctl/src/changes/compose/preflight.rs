@@ -37,11 +37,13 @@ pub async fn check(stack: &Stack, plan: &Plan, desired: &mut [Object]) -> Result
         );
     }
     check_external(stack, plan).await?;
-    let (mut outdated, mut trials) = (Vec::new(), Vec::new());
+    let mut outdated = Vec::new();
+    let mut trials = Vec::new();
     for object in desired.iter_mut() {
         let mut trial_name = object.name().to_owned();
         if let Some(live) = requests::read(&stack.session, object).await? {
-            let (reference, is_own) = (live.reference(), meta::label(&live.value, PROJECT_LABEL) == Some(stack.name.as_str()));
+            let reference = live.reference();
+            let is_own = meta::label(&live.value, PROJECT_LABEL) == Some(stack.name.as_str());
             ensure!(
                 is_own,
                 "{reference} exists in {} and is not part of this project; choose another name with -p",
@@ -101,7 +103,8 @@ async fn check_external(stack: &Stack, plan: &Plan) -> Result<()> {
 
 async fn check_images(stack: &Stack, plan: &Plan) -> Result<()> {
     let mut missing: Vec<&str> = plan.services.iter().filter_map(|service| service.built_image.as_deref()).collect();
-    let (deadline, mut attempts) = (Instant::now() + IMAGE_REPORT_TIMEOUT, 0);
+    let deadline = Instant::now() + IMAGE_REPORT_TIMEOUT;
+    let mut attempts = 0;
     while !missing.is_empty() {
         ensure!(
             Instant::now() < deadline,

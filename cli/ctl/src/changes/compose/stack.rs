@@ -117,7 +117,8 @@ impl Stack {
 
     /// With the plan of the project's files, it also deletes their claims.
     pub async fn down(&self, defined: Option<&Plan>) -> Result<()> {
-        let (workloads, parts) = (self.list(WORKLOADS).await?, self.list(PARTS).await?);
+        let workloads = self.list(WORKLOADS).await?;
+        let parts = self.list(PARTS).await?;
         let claims = self.list(&[PERSISTENT_VOLUME_CLAIMS]).await?;
         if workloads.is_empty() && parts.is_empty() && claims.is_empty() {
             output::no_resources(&self.session.namespace);

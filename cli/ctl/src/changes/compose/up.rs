@@ -159,7 +159,8 @@ async fn wait(stack: &Stack, goals: &[(&Object, Condition)], timeout: Duration) 
 
 /// Waits for a condition that the workload's status does not show.
 async fn wait_for_pod(stack: &Stack, workload: &Object, condition: Condition, timeout: Duration) -> Result<()> {
-    let (start, mut attempts) = (tokio::time::Instant::now(), 0);
+    let start = tokio::time::Instant::now();
+    let mut attempts = 0;
     let is_met = |pod: &Value| match text(&pod["status"]["phase"]) {
         "Running" => condition == Condition::Started || true_condition(pod, "Ready").is_some(),
         phase => phase == "Succeeded",

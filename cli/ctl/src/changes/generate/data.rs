@@ -137,7 +137,8 @@ impl Secret {
         let (name, type_, data) = match self {
             Self::Generic { sources, type_ } => (&sources.name, type_.as_deref(), sources.read()?),
             Self::Tls { name, cert, key } => {
-                let (cert, key) = (read_text(cert)?, read_text(key)?);
+                let cert = read_text(cert)?;
+                let key = read_text(key)?;
                 let pair = kontiki_client::https::identity(&cert, &key);
                 pair.map_err(|error| anyhow!("--cert and --key are not a certificate and its key: {error}"))?;
                 let data = [("tls.crt".to_owned(), cert.into_bytes()), ("tls.key".to_owned(), key.into_bytes())];

@@ -56,7 +56,8 @@ impl Arguments {
     }
 
     fn build(&self, source: &Object, name: &str) -> Result<Object> {
-        let (labels, spec) = (&source.value["metadata"]["labels"], &source.value["spec"]);
+        let labels = &source.value["metadata"]["labels"];
+        let spec = &source.value["spec"];
         let selector = match source.resource.kind.as_str() {
             "Pod" => labels,
             "Service" | "ReplicationController" => &spec["selector"],
@@ -80,7 +81,8 @@ impl Arguments {
 
     fn ports(&self, spec: &Value) -> Vec<Value> {
         let containers = items(&spec.pointer("/template/spec").unwrap_or(spec)["containers"]);
-        let (requested, protocol) = (self.port.map(u64::from), self.protocol.as_deref());
+        let requested = self.port.map(u64::from);
+        let protocol = self.protocol.as_deref();
         let mut found = Vec::new();
         for port in containers.iter().chain([spec]).flat_map(|owner| items(&owner["ports"])) {
             let entry = (port["containerPort"].as_u64().or(port["port"].as_u64()), protocol.or(port["protocol"].as_str()));

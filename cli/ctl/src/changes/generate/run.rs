@@ -168,7 +168,9 @@ impl Arguments {
             if tty {
                 self.note("If you don't see a command prompt, try pressing enter.");
             }
-            let (namespace, name, container) = (pod.namespace().into(), pod.name().into(), container_name(pod).into());
+            let namespace = pod.namespace().into();
+            let name = pod.name().into();
+            let container = container_name(pod).into();
             let start = api::ExecStart { namespace, pod: name, container, command: Vec::new(), stdin: true, tty };
             if let Err(error) = Box::pin(exec::execute(session, start)).await {
                 if output::is_closed(&error) || error::status(&error).is_some_and(|status| status.code == 403) {
@@ -184,7 +186,8 @@ impl Arguments {
         let state = self.wait_for(session, pod, &["terminated"]).await?;
         let code = state["exitCode"].as_u64().and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX);
         if code != 0 {
-            let (reason, message) = (text(&state["reason"]), text(&state["message"]));
+            let reason = text(&state["reason"]);
+            let message = text(&state["message"]);
             output::note(format!("pod {}/{} terminated ({reason})\n{message}", pod.namespace(), pod.name()).trim_end());
         }
         Ok(ExitCode::from(code))
@@ -220,9 +223,12 @@ fn container_name(pod: &Object) -> &str {
 
 /// Prints the container's log after its first `skip` bytes, and returns its length.
 async fn print_log(session: &Session, pod: &Object, follow: bool, skip: usize) -> Result<usize> {
-    let (namespace, container) = (pod.namespace().into(), container_name(pod).into());
+    let namespace = pod.namespace().into();
+    let container = container_name(pod).into();
     let request = api::LogsRequest { namespace, pod: pod.name().into(), container, follow, ..Default::default() };
-    let (mut chunks, mut sink, mut length) = (session.client.logs(request).await?, Sink::stdout(), 0);
+    let mut chunks = session.client.logs(request).await?;
+    let mut sink = Sink::stdout();
+    let mut length = 0;
     while let Some(api::LogsResponse { data }) = chunks.try_next().await? {
         sink.write(data.slice(skip.saturating_sub(length).min(data.len())..)).await?;
         length += data.len();

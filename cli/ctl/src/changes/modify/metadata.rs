@@ -109,7 +109,8 @@ fn list(objects: &[Object], field: &Field) -> Result<()> {
     let indent = if objects.len() > 1 { " " } else { "" };
     for object in objects {
         if objects.len() > 1 {
-            let (kind, group) = (&object.resource.kind, &object.resource.group);
+            let kind = &object.resource.kind;
+            let group = &object.resource.group;
             output::line(format_args!("Listing {} for {kind}.{group}/{}:", field.name, object.name()))?;
         }
         for (key, value) in object.value["metadata"][field.name].as_object().into_iter().flatten() {

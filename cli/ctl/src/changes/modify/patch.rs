@@ -43,7 +43,8 @@ pub struct Arguments {
 impl Arguments {
     /// Patches the objects, continuing past failures.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
-        let (mut reporter, patch) = (self.flags.reporter(session)?, self.read()?);
+        let mut reporter = self.flags.reporter(session)?;
+        let patch = self.read()?;
         let (objects, mut errors) = self.selection.objects(session, &Scope::default()).await?;
         ensure!(!objects.is_empty() || !errors.is_empty(), "no objects passed to patch");
         for object in &objects {

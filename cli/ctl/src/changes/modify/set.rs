@@ -120,7 +120,9 @@ pub struct Env {
 impl Env {
     async fn run(mut self, session: &Session) -> Result<ExitCode> {
         self.env.extend(self.workloads.selection.take_changes(is_assignment)?);
-        let (mut set, mut removed, prefix) = (Vec::new(), Vec::new(), self.prefix.as_deref().unwrap_or_default());
+        let mut set = Vec::new();
+        let mut removed = Vec::new();
+        let prefix = self.prefix.as_deref().unwrap_or_default();
         for (name, value) in assignments(&self.env)? {
             match value {
                 Some("") => set.push(json!({"name": format!("{prefix}{name}")})),

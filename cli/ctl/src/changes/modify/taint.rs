@@ -36,7 +36,8 @@ pub struct Arguments {
 
 impl Arguments {
     pub async fn run(mut self, session: &Session) -> Result<ExitCode> {
-        let (mut added, mut removed) = (Vec::new(), Vec::new());
+        let mut added = Vec::new();
+        let mut removed = Vec::new();
         for argument in self.selection.take_changes(|argument| is_assignment(argument) || argument.contains(':'))? {
             match argument.strip_suffix('-') {
                 Some(taint) => removed.push(parse(taint, true)?),
@@ -62,7 +63,8 @@ impl Arguments {
             ensure!(remove(taint), "taint {:?} not found", taint.key);
         }
         for taint in added {
-            let (name, key) = (meta::name(node), &taint.key);
+            let name = meta::name(node);
+            let key = &taint.key;
             ensure!(
                 !remove(taint) || self.overwrite,
                 "node {name} already has {key} taint(s) with same effect(s) and --overwrite is false"

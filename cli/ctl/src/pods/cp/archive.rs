@@ -59,11 +59,14 @@ fn special_header(source: &Path, metadata: &Metadata) -> io::Result<Header> {
 
 /// Extracts the file or directory `name` as `destination`, and returns the number of extracted entries.
 pub fn unpack(input: impl Read, name: &str, destination: &Path) -> Result<usize> {
-    let (mut archive, mut extracted) = (Archive::new(input), 0);
+    let mut archive = Archive::new(input);
+    let mut extracted = 0;
     for entry in archive.entries()? {
         let mut entry = entry?;
         let mut path = locate(&entry.path()?, name, destination)?;
-        let (kind, mode, size) = (entry.header().entry_type(), entry.header().mode()?, entry.size());
+        let kind = entry.header().entry_type();
+        let mode = entry.header().mode()?;
+        let size = entry.size();
         if !kind.is_dir() && path == destination && path.is_dir() {
             path.push(name);
         }
@@ -202,7 +205,8 @@ mod tests {
     #[test]
     fn truncated_archive_keeps_the_existing_file() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, mut archive) = (directory.path().join("a"), Vec::new());
+        let path = directory.path().join("a");
+        let mut archive = Vec::new();
         fs::write(&path, [1; 2000]).unwrap();
         pack(&path, "a", &mut archive).unwrap();
         fs::write(&path, "old").unwrap();

@@ -38,7 +38,8 @@ pub struct Arguments {
 
 impl Arguments {
     pub async fn run(self, session: &Session) -> Result<()> {
-        let ((from, source), (to, destination)) = (split_pod(&self.source), split_pod(&self.destination));
+        let (from, source) = split_pod(&self.source);
+        let (to, destination) = split_pod(&self.destination);
         ensure!(!source.is_empty() && !destination.is_empty(), "filepath can not be empty");
         let pod = from.xor(to).context("one of src or dest must be a local path, and the other POD:PATH")?;
         let (namespace, pod) = pod.split_once('/').unwrap_or((session.namespace.as_str(), pod));
@@ -89,7 +90,8 @@ impl Container<'_> {
         if no_preserve {
             command.extend(["--no-same-permissions", "--no-same-owner"]);
         }
-        let ((reader, writer), name) = (io::pipe()?, name.to_owned());
+        let (reader, writer) = io::pipe()?;
+        let name = name.to_owned();
         let packing = spawn_blocking(move || archive::pack(&path, &name, writer));
         let result = self.execute(&command, pipe::Receiver::from_owned_fd(reader.into())?, None).await;
         match packing.await? {
@@ -104,7 +106,8 @@ impl Container<'_> {
 
     async fn download(&self, source: &str, destination: PathBuf) -> Result<()> {
         let (directory, name) = split_name(source);
-        let (member, name) = (format!("./{name}"), name.to_owned());
+        let member = format!("./{name}");
+        let name = name.to_owned();
         let (reader, writer) = io::pipe()?;
         let unpacking = spawn_blocking(move || archive::unpack(reader, &name, &destination));
         let writer = pipe::Sender::from_owned_fd(writer.into())?;

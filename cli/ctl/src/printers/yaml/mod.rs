@@ -117,7 +117,8 @@ impl Emitter {
     fn folded(&mut self, text: &str, indent: usize, width: usize) {
         for (index, character) in text.char_indices() {
             let is_single = || {
-                let (before, after) = (&text[..index], &text[index + 1..]);
+                let before = &text[..index];
+                let after = &text[index + 1..];
                 !(before.is_empty() || after.is_empty() || before.ends_with(' ') || after.starts_with(' '))
             };
             if character == ' ' && self.column > width && is_single() {

@@ -9,7 +9,8 @@ use super::Reader;
 impl Reader<'_> {
     /// Returns `--external-hostname` as `HOST:PORT`. Empty means the advertised address.
     pub(super) fn external_address(&self) -> String {
-        let (host, port) = (self.settings.text("external-hostname"), self.settings.number("secure-port"));
+        let host = self.settings.text("external-hostname");
+        let port = self.settings.number("secure-port");
         match host {
             _ if host.parse::<Ipv6Addr>().is_ok() => format!("[{host}]:{port}"),
             _ if host.is_empty() || host.contains(':') => host.to_owned(),
@@ -19,7 +20,8 @@ impl Reader<'_> {
 
     /// Returns the ServiceAccount issuer's JWKS URI. Empty means the default path under the issuer URL.
     pub(super) fn jwks_uri(&mut self) -> String {
-        let (uri, address) = (self.settings.text("service-account-jwks-uri"), self.external_address());
+        let uri = self.settings.text("service-account-jwks-uri");
+        let address = self.external_address();
         if !uri.is_empty() && !uri.starts_with("https://") {
             self.add_error(format!("--service-account-jwks-uri requires https scheme, parsed as: {uri}"));
         }

@@ -145,7 +145,8 @@ fn generated_certificate_is_reused_and_includes_its_ca() {
     let made = |_| {
         ensure_self_signed_certificate(&directory, &["10.0.0.1".parse().unwrap()]).map(|(file, _)| std::fs::read(file).unwrap())
     };
-    let (first, second) = (made(()).unwrap(), made(()).unwrap());
+    let first = made(()).unwrap();
+    let second = made(()).unwrap();
     std::fs::remove_dir_all(&directory).unwrap();
     assert_eq!(first, second);
     assert_eq!(String::from_utf8(first).unwrap().matches("BEGIN CERTIFICATE").count(), 2, "the certificate file includes its CA");

@@ -25,7 +25,8 @@ pub(super) fn identities(settings: &Settings, options: &mut Options, errors: &mu
     let peers_secure = options.listen_peer.iter().any(|listen| listen.tls);
     let client = identity(settings, CLIENT, &directory("client"), &hosts(&options.listen_client), years);
     let peer = identity(settings, PEER, &directory("peer"), &hosts(&options.listen_peer), years);
-    let (client, peer) = (collect_error(client, errors).flatten(), collect_error(peer, errors).flatten());
+    let client = collect_error(client, errors).flatten();
+    let peer = collect_error(peer, errors).flatten();
     if clients_secure && client.is_none() {
         errors.push("TLS key/cert (--cert-file, --key-file) must be provided for client url with HTTPS scheme".to_owned());
     } else if metrics_secure && client.is_none() {

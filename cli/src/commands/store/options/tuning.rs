@@ -66,7 +66,8 @@ pub(super) fn numbers(settings: &Settings, options: &mut Options, errors: &mut V
         // As in etcd, a negative value disables the quota.
         bytes => u64::try_from(bytes).unwrap_or(0),
     };
-    let (silence, timeout) = (settings.duration("grpc-keepalive-interval"), settings.duration("grpc-keepalive-timeout"));
+    let silence = settings.duration("grpc-keepalive-interval");
+    let timeout = settings.duration("grpc-keepalive-timeout");
     // A zero timeout disables pings.
     options.client_keep_alive = (if timeout.is_zero() { Duration::ZERO } else { silence }, timeout);
     options.watch_progress_interval = settings.duration("watch-progress-notify-interval");
@@ -109,7 +110,8 @@ impl Timing {
             errors.push("--heartbeat-interval and --election-timeout must be >0".to_owned());
         }
         if election < heartbeat * 5 {
-            let (election, heartbeat) = (election.as_millis(), heartbeat.as_millis());
+            let election = election.as_millis();
+            let heartbeat = heartbeat.as_millis();
             errors.push(format!(
                 "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]"
             ));

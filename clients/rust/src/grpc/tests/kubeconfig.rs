@@ -34,7 +34,8 @@ fn write(directory: &TempDir, name: &str, content: impl AsRef<[u8]>) -> PathBuf 
 
 #[test]
 fn kubeconfig_loads_with_crlf_bom_utf16_or_json() {
-    let (directory, with_mark) = (directory(), format!("\u{feff}{KUBECONFIG}"));
+    let directory = directory();
+    let with_mark = format!("\u{feff}{KUBECONFIG}");
     let json = serde_json::to_string_pretty(&kontiki_yaml::decode(KUBECONFIG.as_bytes()).unwrap().value).unwrap();
     let utf16 = with_mark.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let texts = [KUBECONFIG.replace('\n', "\r\n"), with_mark, format!("---\n{KUBECONFIG}---\n"), json.replace("  ", "\t")];
@@ -60,7 +61,8 @@ fn base64_may_have_line_breaks() {
 
 #[test]
 fn the_first_file_wins_and_paths_are_relative_to_their_file() {
-    let (first, second) = (tempfile::tempdir().unwrap(), directory());
+    let first = tempfile::tempdir().unwrap();
+    let second = directory();
     let mine = "current-context: mine\nusers: null\ncontexts: [{name: mine, context: {cluster: one, namespace: null}}]";
     let paths = [write(&first, "empty", ""), write(&first, "config", mine), write(&second, "config", KUBECONFIG)];
     let config = load(&paths, None).unwrap();

@@ -127,7 +127,8 @@ async fn calls_carry_the_token_the_impersonation_and_the_deadline() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "secret\r\n").unwrap();
     servers.config.token_file = Some(file.path().to_owned());
-    let (groups, extra) = (vec!["a".to_owned(), "b".to_owned()], vec![("acme.com/team".to_owned(), "shop".to_owned())]);
+    let groups = vec!["a".to_owned(), "b".to_owned()];
+    let extra = vec![("acme.com/team".to_owned(), "shop".to_owned())];
     servers.config.impersonation = Impersonation { user: "ann".to_owned(), groups, extra, ..Default::default() };
     client(&servers).with_timeout(Duration::MAX).get(GetRequest::default()).await.unwrap();
     let headers = servers.headers(0);
@@ -159,7 +160,8 @@ async fn watch_interrupted_during_initial_events_delivers_each_event_once() {
 #[tokio::test]
 async fn list_and_watch_lists_again_after_an_expired_version() {
     let page = |version: &str, item: &str, next: &str| {
-        let (resource_version, items) = (version.to_owned(), vec![object(item)]);
+        let resource_version = version.to_owned();
+        let items = vec![object(item)];
         message(&ListResponse { resource_version, items, r#continue: next.to_owned(), ..Default::default() })
     };
     let replies = [

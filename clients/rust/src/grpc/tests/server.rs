@@ -46,7 +46,8 @@ impl Servers {
     pub async fn start(count: usize, replies: impl IntoIterator<Item = Reply>) -> Self {
         let mut ca = CertificateParams::default();
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let (ca, key) = (CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap(), KeyPair::generate().unwrap());
+        let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap();
+        let key = KeyPair::generate().unwrap();
         let names = ["127.0.0.1", "kubernetes.default.svc"].map(str::to_owned);
         let certificate = CertificateParams::new(names).unwrap().signed_by(&key, &ca).unwrap();
         let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));

@@ -96,7 +96,9 @@ fn abbreviate<T: std::borrow::Borrow<str>>(names: &[T]) -> String {
 }
 
 fn summarize(observed: &Observed, health: Verdict, problems: Vec<Problem>, now: Timestamp) -> Report {
-    let (host, objects, members) = (observed.host.as_ref(), observed.objects.as_ref(), members::summarize(&observed.members));
+    let host = observed.host.as_ref();
+    let objects = observed.objects.as_ref();
+    let members = members::summarize(&observed.members);
     let servers: Ready = match host {
         Some(host) => host.servers().map(|server| server.api_ready).collect(),
         None => members.iter().map(|member| matches!(member.state, "leader" | "follower")).collect(),

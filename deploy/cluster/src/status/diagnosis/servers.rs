@@ -62,8 +62,8 @@ impl<'a> Diagnosis<'a> {
         if !host.supervised {
             self.add("SupervisorDown", "the supervisor is not running", format!("{up} starts it"));
         }
-        let (total, running) =
-            (host.servers().count(), host.servers().filter(|server| server.process == Process::Running).count());
+        let total = host.servers().count();
+        let running = host.servers().filter(|server| server.process == Process::Running).count();
         let needed = total / 2 + 1;
         if running < needed {
             let message = format!("the store has no quorum ({running} of {total} servers running, {needed} needed)");
@@ -96,7 +96,8 @@ impl<'a> Diagnosis<'a> {
     }
 
     fn check_member(&mut self, member: &'a Member) {
-        let (all, name) = (&self.observed.members, member.name.as_str());
+        let all = &self.observed.members;
+        let name = member.name.as_str();
         let has_quorum = members::leader(all).is_some();
         let Some(status) = &member.status else {
             // A member cannot be removed without a quorum.

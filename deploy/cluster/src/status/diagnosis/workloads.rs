@@ -99,7 +99,8 @@ fn pod_problem(pod: &Object, nodes: &BTreeSet<&String>, now: Timestamp) -> Optio
         let remedy = format!("wait a minute, or run `kontiki delete pod {} --force`", pod.arguments());
         return Some(Problem { kind: "PodStuck", message, remedy, objects: objects() });
     }
-    let (cause, arguments) = (pod.pod_failure(now)?, pod.arguments());
+    let cause = pod.pod_failure(now)?;
+    let arguments = pod.arguments();
     let cleanup = if pod.has_terminated() { format!(", and `kontiki delete pod {arguments}` removes it") } else { String::new() };
     let remedy = format!("`kontiki describe pod {arguments}` shows its events{cleanup}");
     Some(Problem { kind: "PodFailing", message: format!("pod {}: {cause}", pod.key()), remedy, objects: objects() })

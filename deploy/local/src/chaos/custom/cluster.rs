@@ -45,8 +45,8 @@ impl Cluster {
     /// Returns the node name of each Ready pod that matches `selector`, excluding pods on `victim`. Fails if there is no such
     /// pod.
     pub fn ready_pods(&self, selector: &str, victim: Option<&str>) -> Result<Vec<String>> {
-        let (namespace, params) =
-            (self.namespace.clone(), ListParams { label_selector: selector.to_owned(), ..ListParams::default() });
+        let namespace = self.namespace.clone();
+        let params = ListParams { label_selector: selector.to_owned(), ..ListParams::default() };
         let pods = self.query(victim, async move |client| Ok(client.list::<Value>(PODS, &namespace, &params).await?.items))?;
         let nodes: Vec<_> =
             pods.iter().filter_map(node_if_ready).filter(|node| Some(*node) != victim).map(str::to_owned).collect();
@@ -59,7 +59,8 @@ impl Cluster {
         let (Protocol::Http(uri) | Protocol::Tcp(uri)) = protocol else {
             return Ok(SocketAddr::from((self.spec.cluster_dns(), 53)));
         };
-        let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
+        let host = uri.host().unwrap_or_default();
+        let port = uri.port_u16().unwrap_or(80);
         let (name, namespace) = match host.split('.').collect::<Vec<_>>()[..] {
             [name] => (name.to_owned(), self.namespace.clone()),
             [name, namespace] | [name, namespace, "svc", ..] => (name.to_owned(), namespace.to_owned()),

@@ -24,11 +24,13 @@ pub fn svg(probes: &[Probe], injections: &[Injection]) -> String {
     let starts = injections.iter().flat_map(|one| one.requests.iter().flatten()).map(|request| request.started);
     let times =
         starts.chain(injections.iter().flat_map(|one| [one.began, one.ended, one.began + one.pods_ready.unwrap_or_default()]));
-    let (first, last) = (times.clone().min().unwrap_or_default().as_secs_f64(), times.max().unwrap_or_default().as_secs_f64());
+    let first = times.clone().min().unwrap_or_default().as_secs_f64();
+    let last = times.max().unwrap_or_default().as_secs_f64();
     let scale = WIDTH / (last - first).max(1.0);
     let x = |time: Duration| (time.as_secs_f64() - first) * scale;
     let bottom = HEADER + ROW * probes.len() as f64;
-    let (width, height) = (WIDTH + 2.0 * MARGIN, bottom + 26.0);
+    let width = WIDTH + 2.0 * MARGIN;
+    let height = bottom + 26.0;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"-{MARGIN} 0 {width} {height}\" \
          font-family=\"sans-serif\" font-size=\"13\" role=\"img\">\n<title>Requests and faults over time</title>\n"
@@ -83,9 +85,11 @@ fn bars(requests: impl Iterator<Item = (f64, bool)>, step: f64, top: f64) -> Str
         *total += 1;
         *failed += u32::from(has_failed);
     }
-    let (mut successes, mut failures) = (String::new(), String::new());
+    let mut successes = String::new();
+    let mut failures = String::new();
     for (index, (total, failed)) in counts {
-        let (left, mut height) = (f64::from(index) * step, 0.0);
+        let left = f64::from(index) * step;
+        let mut height = 0.0;
         if failed > 0 {
             // Enforce a minimum height so that a single failure is visible.
             height = (BAR * f64::from(failed) / f64::from(total)).max(3.0);

@@ -50,8 +50,11 @@ pub struct Prober {
 impl Prober {
     /// Times are measured from `epoch`.
     pub fn start(endpoint: Endpoint, namespace: PathBuf, epoch: Instant) -> Self {
-        let (requests, cancel) = (Arc::new(Mutex::new(Vec::new())), CancellationToken::new());
-        let (probe, record, stop) = (endpoint.probe.clone(), Arc::clone(&requests), cancel.clone().drop_guard());
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let cancel = CancellationToken::new();
+        let probe = endpoint.probe.clone();
+        let record = Arc::clone(&requests);
+        let stop = cancel.clone().drop_guard();
         let thread = std::thread::spawn(move || {
             link::inside(&namespace, async move |_| {
                 endpoint.run(epoch, &record, &cancel).await;
@@ -64,7 +67,8 @@ impl Prober {
     /// Checks that the requests started after `since` end in a steady run of successes with at least `responses` distinct
     /// responses.
     pub fn check_steady(&self, since: Duration, responses: usize) -> Result<()> {
-        let (name, requests) = (self.probe.name(), self.requests.lock());
+        let name = self.probe.name();
+        let requests = self.requests.lock();
         let last_error =
             || requests.iter().rev().find_map(|one| one.outcome.clone().err()).unwrap_or_else(|| "too few responses".to_owned());
         let seen = steady_responses(&requests, since).with_context(|| format!("probe {name} is failing: {}", last_error()))?;

@@ -22,7 +22,8 @@ pub fn files(
     let message = error.unwrap_or("the cluster recovered from every fault").to_owned();
     let completion = Check { name: "the scenario completes".to_owned(), message, passed: error.is_none() };
     let checks: Vec<&Check> = checks.iter().chain([&completion]).collect();
-    let (title, svg) = (escape(&scenario.name), plot::svg(&scenario.probes, injections));
+    let title = escape(&scenario.name);
+    let svg = plot::svg(&scenario.probes, injections);
     let faults: Vec<Value> = injections.iter().map(|injection| measurements(injection, &scenario.probes)).collect();
     let results = json!({"passed": checks.iter().all(|check| check.passed), "error": error, "faults": faults});
     [
@@ -44,11 +45,13 @@ pub fn escape(text: &str) -> String {
 }
 
 fn junit(title: &str, checks: &[&Check]) -> String {
-    let (tests, failures) = (checks.len(), checks.iter().filter(|check| !check.passed).count());
+    let tests = checks.len();
+    let failures = checks.iter().filter(|check| !check.passed).count();
     let mut xml = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites>\n".to_owned();
     xml += &format!("<testsuite name=\"{title}\" tests=\"{tests}\" failures=\"{failures}\" errors=\"0\">\n");
     for check in checks {
-        let (name, message) = (escape(&check.name), escape(&check.message));
+        let name = escape(&check.name);
+        let message = escape(&check.message);
         let body = if check.passed {
             format!("<system-out>{message}</system-out>")
         } else {

@@ -128,7 +128,8 @@ pub(super) mod tests {
                 outcome: if failed.contains(&number) { Err("refused".into()) } else { Ok(number % 2) },
             }
         };
-        let (began, ended) = (Duration::from_secs(1), Duration::from_secs(5));
+        let began = Duration::from_secs(1);
+        let ended = Duration::from_secs(5);
         Injection { began, ended, requests: vec![(0..200).map(request).collect()], ..Injection::default() }
     }
 
@@ -152,7 +153,8 @@ pub(super) mod tests {
                     limits: {longestOutage: 50ms, failedShare: 1%, podsReady: {selector: a, within: 2s}}";
         let scenario = Scenario::parse(text.as_bytes()).unwrap();
         let passed = |failed: &[u64], pods: Option<u64>| -> Vec<bool> {
-            let (limits, pods_ready) = (scenario.faults[0].limits.clone(), pods.map(Duration::from_secs));
+            let limits = scenario.faults[0].limits.clone();
+            let pods_ready = pods.map(Duration::from_secs);
             Injection { limits, pods_ready, ..injection(failed) }
                 .checks(1, &scenario.probes)
                 .iter()

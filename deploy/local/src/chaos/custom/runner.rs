@@ -104,7 +104,8 @@ impl Runner<'_> {
     }
 
     fn run_faults(&mut self) -> Result<()> {
-        let (scenario, options) = (self.scenario, self.options);
+        let scenario = self.scenario;
+        let options = self.options;
         let name = options.cluster.as_str();
         self.note(format_args!("cluster {name}, scenario {}", scenario.name));
         let before = self.wait(START_DEADLINE, || {
@@ -174,7 +175,8 @@ impl Runner<'_> {
         let name = format!("{} of {}", fault.kind, victim.name);
         self.note(&name);
 
-        let (began, mut pods_ready) = (self.epoch.elapsed(), None::<Duration>);
+        let began = self.epoch.elapsed();
+        let mut pods_ready = None::<Duration>;
         let mut poll_pods = || {
             if pods > 0 && pods_ready.is_none() && self.count_pods(fault, Some(&victim.name)).is_ok_and(|count| count >= pods) {
                 pods_ready = Some(self.epoch.elapsed().saturating_sub(began));

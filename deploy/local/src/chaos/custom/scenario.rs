@@ -32,7 +32,8 @@ pub struct Scenario {
 
 impl Default for Scenario {
     fn default() -> Self {
-        let (namespace, settle) = ("default".to_owned(), Duration::from_secs(3));
+        let namespace = "default".to_owned();
+        let settle = Duration::from_secs(3);
         Self { name: String::new(), namespace, settle, probes: Vec::new(), faults: Vec::new(), limits: Limits::default() }
     }
 }
@@ -126,7 +127,8 @@ impl Scenario {
         }
         for (index, fault) in scenario.faults.iter_mut().enumerate() {
             fault.validate().with_context(|| format!("faults[{index}]"))?;
-            let (limits, defaults) = (&mut fault.limits, scenario.limits.clone());
+            let limits = &mut fault.limits;
+            let defaults = scenario.limits.clone();
             limits.longest_outage = limits.longest_outage.or(defaults.longest_outage);
             limits.failed_share = limits.failed_share.or(defaults.failed_share);
             limits.pods_ready = limits.pods_ready.take().or(defaults.pods_ready);

@@ -72,7 +72,8 @@ impl Resolver {
                 }
             };
             let permit = Arc::clone(&permits).try_acquire_owned().ok().map(Arc::new);
-            let (resolver, socket) = (Arc::clone(&self), Arc::clone(&socket));
+            let resolver = Arc::clone(&self);
+            let socket = Arc::clone(&socket);
             tokio::spawn(async move {
                 if let Some(response) = resolver.resolve(&query, Transport::Udp, permit).await {
                     // Ignore send errors: the client retries.

@@ -53,10 +53,13 @@ impl Upstream {
         permit: Arc<OwnedSemaphorePermit>,
     ) -> Option<Vec<u8>> {
         let mut waiting = self.ordered(nameservers, Instant::now()).into_iter();
-        let (mut attempts, mut failure) = (FuturesUnordered::new(), None);
+        let mut attempts = FuturesUnordered::new();
+        let mut failure = None;
         loop {
             if let Some(nameserver) = waiting.next() {
-                let (query, demoted_until, permit) = (query.to_vec(), Arc::clone(&self.demoted_until), Arc::clone(&permit));
+                let query = query.to_vec();
+                let demoted_until = Arc::clone(&self.demoted_until);
+                let permit = Arc::clone(&permit);
                 // Spawn a task, so that this attempt continues even if another nameserver responds first. Its result
                 // distinguishes a slow nameserver from a dead one.
                 attempts.push(tokio::spawn(async move {
@@ -155,8 +158,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_failing_nameserver_is_skipped_but_nxdomain_is_final() {
-        let (silent, refusing) = (nameserver(None).await, nameserver(Some(REFUSED)).await);
-        let (unknown, good) = (nameserver(Some(NXDOMAIN)).await, nameserver(Some(0)).await);
+        let silent = nameserver(None).await;
+        let refusing = nameserver(Some(REFUSED)).await;
+        let unknown = nameserver(Some(NXDOMAIN)).await;
+        let good = nameserver(Some(0)).await;
         let upstream = Upstream::default();
         assert_eq!(response_code(&upstream, &[silent, refusing, good]).await, Some(0));
         assert_eq!(response_code(&upstream, &[unknown, good]).await, Some(NXDOMAIN));
@@ -165,7 +170,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_unresponsive_nameserver_is_queried_last_for_a_while() {
-        let (silent, other) = (nameserver(None).await, nameserver(None).await);
+        let silent = nameserver(None).await;
+        let other = nameserver(None).await;
         let upstream = Upstream::default();
         assert_eq!(response_code(&upstream, &[silent]).await, None);
         assert_eq!(upstream.ordered(&[silent, other], Instant::now()), [other, silent]);

@@ -75,10 +75,12 @@ pub async fn start(
 impl Proxy {
     async fn serve(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, permit: Arc<OwnedSemaphorePermit>) -> Result<()> {
         tune(&stream)?;
-        let (proxy, local) = (Arc::clone(&self), stream.local_addr()?);
+        let proxy = Arc::clone(&self);
+        let local = stream.local_addr()?;
         let check = move || client::check(&proxy.paths, &provision::read_spec(&proxy.paths)?.nodes(), peer, local);
         let checked = tokio::task::spawn_blocking(check).await?;
-        let (mut builder, stream) = (http1::Builder::new(), TokioIo::new(stream));
+        let mut builder = http1::Builder::new();
+        let stream = TokioIo::new(stream);
         builder.timer(TokioTimer::new());
         if let Err(error) = checked {
             let reject = service_fn(|_| async { Ok::<_, Infallible>(forward::failure(StatusCode::FORBIDDEN, FORBIDDEN)) });
@@ -86,7 +88,8 @@ impl Proxy {
             return Err(error);
         }
         let forward = service_fn(move |request| {
-            let (proxy, permit) = (Arc::clone(&self), Arc::clone(&permit));
+            let proxy = Arc::clone(&self);
+            let permit = Arc::clone(&permit);
             async move { Ok::<_, Infallible>(proxy.forwarder.respond(request, permit).await) }
         });
         Ok(builder.header_read_timeout(IDLE_TIMEOUT).serve_connection(stream, forward).with_upgrades().await?)

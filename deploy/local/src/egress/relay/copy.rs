@@ -25,7 +25,8 @@ enum End<'a> {
 pub async fn bidirectional(one: &TcpStream, other: &TcpStream) -> io::Result<()> {
     tune(one)?;
     tune(other)?;
-    let (forward, backward) = (pin!(copy(one, other)), pin!(copy(other, one)));
+    let forward = pin!(copy(one, other));
+    let backward = pin!(copy(other, one));
     let (first, remaining) = select(forward, backward).await.factor_first();
     let end = match first {
         End::Finished(source) => tokio::select! {
@@ -100,7 +101,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let pair =
             async || (TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), listener.accept().await.unwrap().0);
-        let ((client, one), (other, server)) = (pair().await, pair().await);
+        let (client, one) = pair().await;
+        let (other, server) = pair().await;
         (client, server, tokio::spawn(async move { bidirectional(&one, &other).await }))
     }
 

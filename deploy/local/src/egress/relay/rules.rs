@@ -82,7 +82,8 @@ fn ruleset(networks: &Networks, listeners: &[Listeners]) -> String {
          ip daddr != {HOST_ADDRESS} ip daddr {link_v4} accept
          ip6 daddr {{ {link_v6}, fe80::/10 }} accept"
     );
-    let (skip_cluster, drop_cluster) = (for_cluster("accept"), for_cluster("drop"));
+    let skip_cluster = for_cluster("accept");
+    let drop_cluster = for_cluster("drop");
     let to_tcp = tproxy(&format!("iifname \"lo\" meta mark {ACCEPT_MARK} meta l4proto tcp"), |family| family.tcp);
     let to_udp = tproxy("meta l4proto udp", |family| family.udp);
     format!(

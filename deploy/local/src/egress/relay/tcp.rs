@@ -69,7 +69,8 @@ pub async fn start(
     capture.attach_filter(&syn::filter(address.is_ipv4()))?;
     super::set_receive_buffer(&capture, CAPTURE_BUFFER_BYTES)?;
     let raw = || sockets.socket(Domain::for_address(address), Type::RAW, Some(IPPROTO_RAW.into()));
-    let (accepting, resetting) = (raw().await?, raw().await?);
+    let accepting = raw().await?;
+    let resetting = raw().await?;
     accepting.set_mark(ACCEPT_MARK)?;
     resetting.set_mark(RESET_MARK)?;
     let (connections, handshakes) = Default::default();

@@ -160,7 +160,8 @@ impl Flow {
 /// Receives a datagram with the address it was sent to. The caller must be the socket's only reader.
 fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(Endpoints, usize)> {
     let client = SockRef::from(socket).peek_sender()?.as_socket();
-    let (mut buffers, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(libc::sockaddr_in6));
+    let mut buffers = [IoSliceMut::new(buffer)];
+    let mut control = nix::cmsg_space!(libc::sockaddr_in6);
     let message = recvmsg::<()>(socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::empty())?;
     let server = message.cmsgs()?.find_map(|control| match control {
         ControlMessageOwned::Ipv4OrigDstAddr(address) => Some(SocketAddr::from(SockaddrIn::from(address))),

@@ -16,7 +16,8 @@ fn told(architecture: u32, number: u32, arguments: [u64; 6]) -> Vec<u32> {
 }
 
 fn run(program: &[sock_filter], data: &[u32]) -> u32 {
-    let (mut at, mut register) = (0, 0);
+    let mut at = 0;
+    let mut register = 0;
     loop {
         let now = program[at];
         at += 1;

@@ -161,7 +161,8 @@ impl Root<'_> {
     fn create(&self, path: &Path, kind: Kind) -> Result<File> {
         let create = || -> Result<File> {
             let resolved = tree::resolve(self.path, path)?;
-            let (mut current, mut names) = (File::open(self.path)?, resolved.iter().peekable());
+            let mut current = File::open(self.path)?;
+            let mut names = resolved.iter().peekable();
             while let Some(name) = names.next() {
                 let kind = if names.peek().is_some() { Kind::like(true) } else { kind };
                 match self.create_entry(&current, Path::new(name), kind) {
@@ -207,7 +208,8 @@ fn open(path: &Path) -> Result<File> {
 }
 
 fn open_below(directory: &File, path: &Path) -> Result<File> {
-    let (flags, resolve) = (OFlags::PATH | OFlags::CLOEXEC, ResolveFlags::NO_SYMLINKS);
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::NO_SYMLINKS;
     let opened = openat2(directory, Path::new(".").join(tree::clean(path)), flags, Mode::empty(), resolve);
     Ok(opened.with_context(|| format!("open {}", path.display()))?.into())
 }

@@ -44,7 +44,9 @@ impl Client {
         let (frames, outgoing) = mpsc::channel(MESSAGES_MAX);
         let mut tasks = JoinSet::new();
         tasks.spawn(write(writer, outgoing));
-        let (mut streams, mut inputs, mut blocks) = (Vec::new(), HashMap::new(), Writer::default());
+        let mut streams = Vec::new();
+        let mut inputs = HashMap::new();
+        let mut blocks = Writer::default();
         // A client's streams have odd IDs.
         for (id, headers) in (1..).step_by(2).zip(headers) {
             frames.send(Frame::SynStream { id, fin: false, block: blocks.write(&headers) }).await.map_err(|_| closed())?;
@@ -70,7 +72,8 @@ async fn read(
     on_accepted: oneshot::Sender<()>,
 ) -> io::Result<()> {
     let mut pending: HashSet<u32> = inputs.keys().copied().collect();
-    let (mut buffer, mut on_accepted) = (BytesMut::new(), Some(on_accepted));
+    let mut buffer = BytesMut::new();
+    let mut on_accepted = Some(on_accepted);
     loop {
         let Some(frame) = frame::decode(&mut buffer)? else {
             if reader.read_buf(&mut buffer).await? == 0 {
@@ -109,7 +112,8 @@ mod tests {
         let (near, far) = tokio::io::duplex(4096);
         let mut accepted = serve(far);
         let (client, mut streams) = Client::open(near, vec![vec![("streamtype".into(), "data".into())]]).await.unwrap();
-        let (mut stream, mut served) = (streams.remove(0), accepted.recv().await.unwrap());
+        let mut stream = streams.remove(0);
+        let mut served = accepted.recv().await.unwrap();
         assert_eq!(served.header("streamtype"), "data");
         assert!(stream.sender.send("request".into()).await && served.sender.send("response".into()).await);
         assert_eq!(served.contents.recv().await.unwrap(), "request");

@@ -119,7 +119,8 @@ pub(super) async fn write(mut writer: impl AsyncWrite + Unpin, mut frames: mpsc:
 async fn read(mut reader: impl AsyncRead + Unpin, frames: mpsc::Sender<Frame>, opened: mpsc::Sender<Stream>) -> io::Result<()> {
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
     let mut buffer = BytesMut::new();
-    let (mut headers, mut replies) = (Reader::new(), Writer::default());
+    let mut headers = Reader::new();
+    let mut replies = Writer::default();
     let mut streams: HashMap<u32, mpsc::Sender<Bytes>> = HashMap::new();
     // Reset notifiers of the streams still in use, including those that the client has half-closed.
     let mut resets: HashMap<u32, oneshot::Sender<()>> = HashMap::new();
@@ -189,7 +190,8 @@ mod tests {
     #[tokio::test]
     async fn reset_is_delivered_after_client_half_close() {
         let (near, mut far) = tokio::io::duplex(4096);
-        let (mut streams, mut out) = (serve(near), BytesMut::new());
+        let mut streams = serve(near);
+        let mut out = BytesMut::new();
         let block = Writer::default().write(&vec![("StreamType".into(), "data".into())]);
         frame::encode(&Frame::SynStream { id: 1, fin: false, block }, &mut out);
         frame::encode(&Frame::Data { id: 1, fin: true, contents: Bytes::new() }, &mut out);
@@ -201,7 +203,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn invalid_frame_ends_session() {
         let (near, mut far) = tokio::io::duplex(4096);
-        let (mut streams, mut out) = (serve(near), BytesMut::new());
+        let mut streams = serve(near);
+        let mut out = BytesMut::new();
         let block = Writer::default().write(&vec![("StreamType".into(), "stdout".into())]);
         frame::encode(&Frame::SynStream { id: 1, fin: false, block }, &mut out);
         out.extend_from_slice(&[0xff; 8]);
@@ -234,7 +237,8 @@ mod tests {
     async fn stream_is_accepted_read_written_and_closed() {
         let (near, mut far) = tokio::io::duplex(4096);
         let mut streams = serve(near);
-        let (mut out, mut buffer) = (BytesMut::new(), BytesMut::new());
+        let mut out = BytesMut::new();
+        let mut buffer = BytesMut::new();
         let block = Writer::default().write(&vec![("StreamType".into(), "stdin".into())]);
         frame::encode(&Frame::SynStream { id: 1, fin: false, block }, &mut out);
         frame::encode(&Frame::Data { id: 1, fin: true, contents: Bytes::from_static(b"hello") }, &mut out);

@@ -11,7 +11,8 @@ use super::{
 
 /// Decodes the frames and header blocks of a connection.
 pub fn spdy(stream: &[u8]) -> io::Result<()> {
-    let (mut buffer, mut headers) = (BytesMut::from(stream), Reader::new());
+    let mut buffer = BytesMut::from(stream);
+    let mut headers = Reader::new();
     while let Some(frame) = frame::decode(&mut buffer)? {
         if let Frame::SynStream { block, .. } | Frame::SynReply { block, .. } = frame {
             headers.read(&block)?;

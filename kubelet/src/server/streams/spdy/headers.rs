@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn stored_blocks_round_trip() {
-        let (mut reader, mut writer) = (Reader::new(), Writer::default());
+        let mut reader = Reader::new();
+        let mut writer = Writer::default();
         for sent in [headers(&[("a", "1")]), headers(&[]), headers(&[("streamtype", "stdout"), ("b", &"x".repeat(9000))])] {
             assert_eq!(reader.read(&writer.write(&sent)).unwrap(), sent);
         }

@@ -89,7 +89,9 @@ fn check_names(resources: &At<'_>, errors: &mut Errors) {
     if resources.is_empty() {
         resources.required("", errors);
     }
-    let (mut wholes, mut parts, mut is_last_plain) = (BTreeSet::new(), BTreeSet::new(), false);
+    let mut wholes = BTreeSet::new();
+    let mut parts = BTreeSet::new();
+    let mut is_last_plain = false;
     for at in resources.each() {
         let Some((resource, part)) = at.text().split_once('/') else {
             match at.text() {
@@ -146,7 +148,8 @@ pub(super) fn check_conditions(conditions: &At<'_>, scope: &Scope, errors: &mut 
     conditions.too_many(CONDITIONS_MAX, errors);
     let mut seen = BTreeSet::new();
     for condition in conditions.each() {
-        let (name, expression) = (condition.get("name"), condition.get("expression"));
+        let name = condition.get("name");
+        let expression = condition.get("expression");
         if expression.text().trim().is_empty() {
             expression.required("", errors);
         } else {

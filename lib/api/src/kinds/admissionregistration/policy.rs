@@ -41,7 +41,8 @@ pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
         let mut scope = check_common(&spec, errors);
-        let (validations, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
+        let validations = spec.get("validations");
+        let annotations = spec.get("auditAnnotations");
         if validations.is_empty() && annotations.is_empty() {
             validations.required(NEITHER, errors);
             annotations.required(NEITHER, errors);
@@ -202,7 +203,8 @@ fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
     scope.params = kind.is_set().then_some(Type::Dyn);
     matching::check_conditions(&spec.get("matchConditions"), &scope, errors);
     for variable in spec.items("variables") {
-        let (name, expression) = (variable.get("name"), variable.get("expression"));
+        let name = variable.get("name");
+        let expression = variable.get("expression");
         if name.text().trim().is_empty() {
             name.required("name is not specified", errors);
         } else if !kontiki_cel::is_identifier(name.text()) {
@@ -251,7 +253,8 @@ fn check_annotations(annotations: &At<'_>, name: &str, scope: &Scope, errors: &m
     }
     let mut seen = BTreeSet::new();
     for annotation in annotations.each() {
-        let (key, value) = (annotation.get("key"), annotation.get("valueExpression"));
+        let key = annotation.get("key");
+        let value = annotation.get("valueExpression");
         // The audit event's annotation key is prefixed with the policy name.
         let whole = format!("{name}/{}", key.text());
         names::qualified_name(&whole).into_iter().for_each(|reason| key.quote(&json!(whole), reason, errors));
@@ -273,7 +276,8 @@ fn check_binding(object: &Value, errors: &mut Errors) {
     spec.get("policyName").must_be_named(names::dns_subdomain, errors);
     let reference = spec.get("paramRef");
     if reference.is_set() {
-        let (own, selector) = (reference.get("name"), reference.get("selector"));
+        let own = reference.get("name");
+        let selector = reference.get("selector");
         let both = !own.is_empty() && selector.is_set();
         let exclusive = "name and selector are mutually exclusive";
         if both {

@@ -56,7 +56,8 @@ fn list_type(here: &Level<'_>, errors: &mut Errors) {
         one_of(here, "x-kubernetes-list-type", &["atomic", "set", "map"], errors);
     }
     if !keys.is_empty() && kind != "map" {
-        let (at, detail) = (here.at("x-kubernetes-list-type"), "must be map if x-kubernetes-list-map-keys is non-empty");
+        let at = here.at("x-kubernetes-list-type");
+        let detail = "must be map if x-kubernetes-list-map-keys is non-empty";
         errors.push(if kind.is_empty() {
             FieldError::required(at, detail)
         } else {
@@ -78,7 +79,8 @@ fn list_type(here: &Level<'_>, errors: &mut Errors) {
 /// Requires the items of a set to be atomic, because they are compared as a whole.
 fn set_item(items: &At<'_>, errors: &mut Errors) {
     let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
-    let (list, map) = (items.get("x-kubernetes-list-type"), items.get("x-kubernetes-map-type"));
+    let list = items.get("x-kubernetes-list-type");
+    let map = items.get("x-kubernetes-map-type");
     match items.get("type").text() {
         "array" if list.is_set() && list.text() != "atomic" => list.invalid(detail, errors),
         "object" if map.text() != "atomic" => map.quote(list.value, detail, errors),
@@ -130,7 +132,8 @@ fn check_keys_required(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
 fn check_rule(here: &Level<'_>, rule: &At<'_>, errors: &mut Errors) {
     let [expression, message, made, reason, path] =
         ["rule", "message", "messageExpression", "reason", "fieldPath"].map(|field| rule.get(field));
-    let (blank, broken) = ("must be non-empty if specified", "must not contain line breaks");
+    let blank = "must be non-empty if specified";
+    let broken = "must not contain line breaks";
     let is_blank = |at: &At<'_>| !at.is_empty() && at.text().trim().is_empty();
     let has_lines = |text: &str| text.contains(['\n', '\r']);
     if expression.text().trim().is_empty() {

@@ -10,7 +10,9 @@ type Level = Map<String, Value>;
 ///
 /// The path is malformed or the field does not exist. The message matches Kubernetes'.
 pub(super) fn resolve<'a>(path: &str, schema: &'a Level, may_quote: bool) -> Result<(String, &'a Level), String> {
-    let (mut rest, mut found, mut level) = (path, String::new(), schema);
+    let mut rest = path;
+    let mut found = String::new();
+    let mut level = schema;
     while let Some(first) = rest.chars().next() {
         let name;
         (name, rest) = match first {
@@ -42,7 +44,8 @@ fn plain(text: &str) -> Option<(String, &str)> {
 /// Parses a name between `'` and `']`, with backslash escapes.
 fn quoted(text: &str) -> Result<(String, &str), String> {
     let inner = text.strip_prefix('\'').ok_or_else(|| format!("expected single quoted string but got {text}"))?;
-    let (mut name, mut letters) = (String::new(), inner.char_indices());
+    let mut name = String::new();
+    let mut letters = inner.char_indices();
     while let Some((at, letter)) = letters.next() {
         match letter {
             '\'' => {

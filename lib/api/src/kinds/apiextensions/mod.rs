@@ -107,7 +107,9 @@ fn unrecognized_formats(object: &Value) -> BTreeSet<String> {
 fn validate(object: &Value, errors: &mut Errors) {
     let root = At::root(object);
     let spec = root.get("spec");
-    let (group, scope, versions) = (spec.get("group"), spec.get("scope"), spec.get("versions"));
+    let group = spec.get("group");
+    let scope = spec.get("scope");
+    let versions = spec.get("versions");
     if meta::name(object) != format!("{}.{}", text(object, "/spec/names/plural"), group.text()) {
         root.get("metadata.name").quote_text("must be spec.names.plural+\".\"+spec.group", errors);
     }
@@ -180,7 +182,8 @@ fn validate_names(given: &At<'_>, errors: &mut Errors) {
         refuse(&name, reasons, "may have mixed case, but should otherwise match: ", errors);
     }
     given.items("shortNames").for_each(|name| refuse(&name, names::dns_1035_label(name.text()), "", errors));
-    let (kind, list) = (given.get("kind"), given.get("listKind"));
+    let kind = given.get("kind");
+    let list = given.get("listKind");
     if !kind.is_empty() && kind.text() == list.text() {
         list.invalid("kind and listKind may not be the same", errors);
     }
@@ -196,7 +199,8 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
         immutable.extend(["/spec/scope", "/spec/names/kind"]);
     }
     for pointer in immutable {
-        let (value, before) = (text(new, pointer), text(old, pointer));
+        let value = text(new, pointer);
+        let before = text(old, pointer);
         if value != before {
             let path = pointer.trim_start_matches('/').replace('/', ".");
             errors.push(FieldError::invalid(path, &value.into(), "field is immutable"));

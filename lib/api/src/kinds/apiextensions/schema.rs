@@ -47,7 +47,8 @@ pub(super) fn check(schema: &At<'_>, version: &Value, errors: &mut Errors) {
     if root.value["nullable"] == true {
         root.get("nullable").forbidden("nullable cannot be true at the root", errors);
     }
-    let (parsed, mut is_sound) = (Schema::parse(root.value), false);
+    let parsed = Schema::parse(root.value);
+    let mut is_sound = false;
     let names_its_schema = keywords::has_schema_keyword(root.value);
     if keywords::is_readable(root.value) && !names_its_schema {
         let before = errors.len();

@@ -116,7 +116,9 @@ fn check_deprecation(version: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_column(column: &At<'_>, errors: &mut Errors) {
-    let (type_, format, path) = (column.get("type"), column.get("format"), column.get("jsonPath"));
+    let type_ = column.get("type");
+    let format = column.get("format");
+    let path = column.get("jsonPath");
     let one_of = |known: &[&str]| format!("must be one of {}", known.join(","));
     column.get("name").must_be_set(errors);
     if type_.is_empty() {

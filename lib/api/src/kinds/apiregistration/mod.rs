@@ -32,7 +32,8 @@ pub static API_SERVICE: Kind = Kind {
     validate: |object, errors| {
         let root = At::root(object);
         let spec = root.get("spec");
-        let (group, version) = (spec.get("group"), spec.get("version"));
+        let group = spec.get("group");
+        let version = spec.get("version");
         let wanted = format!("{}.{}", version.text(), group.text());
         if names::path_segment(meta::name(object)).is_empty() && !meta::name(object).is_empty() && meta::name(object) != wanted {
             root.get("metadata.name").invalid(format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"), errors);

@@ -47,7 +47,8 @@ pub static HORIZONTAL_POD_AUTOSCALER: Kind = Kind {
         AGE,
     ],
     cells: |object, now| {
-        let (spec, target) = (&object["spec"], &object["spec"]["scaleTargetRef"]);
+        let spec = &object["spec"];
+        let target = &object["spec"]["scaleTargetRef"];
         let least = spec["minReplicas"].as_i64().map_or("<unset>".to_owned(), |number| number.to_string());
         vec![
             name(object),
@@ -89,8 +90,10 @@ fn policy(type_: &str, value: i64) -> Value {
 
 /// Validates an HPA. `old` is null on create.
 fn check(object: &Value, old: &Value, errors: &mut Errors) {
-    let (spec, before) = (At::root(object).get("spec"), At::root(old).get("spec"));
-    let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
+    let spec = At::root(object).get("spec");
+    let before = At::root(old).get("spec");
+    let least = spec.get("minReplicas");
+    let most = spec.get("maxReplicas");
     let bound = i64::from(before.get("minReplicas").number() != Some(0));
     if least.number().is_some_and(|number| number < bound) {
         least.invalid(format!("must be greater than or equal to {bound}"), errors);

@@ -141,7 +141,8 @@ pub(super) fn format_metrics(object: &Value) -> String {
 }
 
 fn format_metric(field: &str, source: &Value, seen: &Value) -> String {
-    let (target, of_resource) = (&source["target"], field.ends_with("esource"));
+    let target = &source["target"];
+    let of_resource = field.ends_with("esource");
     let written = |value: &Value, otherwise: &str| match value {
         Value::Null => otherwise.to_owned(),
         Value::String(text) => text.clone(),

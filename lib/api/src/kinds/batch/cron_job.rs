@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn tz_in_schedule_is_allowed_only_if_already_present() {
-        let (old, plain) = (cron_job("TZ=UTC 0 0 * * *"), cron_job("0 0 * * *"));
+        let old = cron_job("TZ=UTC 0 0 * * *");
+        let plain = cron_job("0 0 * * *");
         let refused = "spec.schedule: Invalid value: \"TZ=UTC 0 0 * * *\": cannot use TZ or CRON_TZ in schedule, use timeZone \
                        field instead";
         let texts = |errors: Vec<FieldError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>();

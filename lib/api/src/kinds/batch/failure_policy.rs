@@ -18,8 +18,9 @@ const STATUSES: &[&str] = &["False", "True", "Unknown"];
 
 /// Validates the three policies in a Job spec.
 pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
-    let (failure, success, replacement) =
-        (spec.get("podFailurePolicy"), spec.get("successPolicy"), spec.get("podReplacementPolicy"));
+    let failure = spec.get("podFailurePolicy");
+    let success = spec.get("successPolicy");
+    let replacement = spec.get("podReplacementPolicy");
     if failure.is_set() {
         failure.get("rules").too_many(RULES_MAX, errors);
         for rule in failure.items("rules") {
@@ -39,7 +40,9 @@ pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_failure_rule(spec: &At<'_>, rule: &At<'_>, errors: &mut Errors) {
-    let (action, codes, conditions) = (rule.get("action"), rule.get("onExitCodes"), rule.get("onPodConditions"));
+    let action = rule.get("action");
+    let codes = rule.get("onExitCodes");
+    let conditions = rule.get("onPodConditions");
     match action.text() {
         "" => action.required("valid values: [\"Count\" \"FailIndex\" \"FailJob\" \"Ignore\"]", errors),
         "FailIndex" if spec.get("backoffLimitPerIndex").is_absent() => {
@@ -81,7 +84,9 @@ fn check_exit_codes(spec: &At<'_>, codes: &At<'_>, errors: &mut Errors) {
         values.invalid("at least one value is required", errors);
     }
     values.too_many(EXIT_CODES_MAX, errors);
-    let (mut seen, mut last, mut ordered) = (BTreeSet::new(), i64::MIN, true);
+    let mut seen = BTreeSet::new();
+    let mut last = i64::MIN;
+    let mut ordered = true;
     for value in values.each() {
         let code = value.number().unwrap_or(0);
         if codes.get("operator").text() == "In" && code == 0 {
@@ -106,7 +111,8 @@ fn check_success(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
     rules.too_many(RULES_MAX, errors);
     let completions = spec.get("completions").number().unwrap_or(0);
     for rule in rules.each() {
-        let (count, indexes) = (rule.get("succeededCount"), rule.get("succeededIndexes"));
+        let count = rule.get("succeededCount");
+        let indexes = rule.get("succeededIndexes");
         if count.is_absent() && indexes.is_absent() {
             rule.required("at least one of succeededCount or succeededIndexes must be specified", errors);
         }
@@ -134,7 +140,8 @@ fn check_success(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
 
 /// Counts the indexes in a string such as `1,3-5`. They must be strictly increasing and less than `completions`.
 pub(super) fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
-    let (mut total, mut last) = (0, None);
+    let mut total = 0;
+    let mut last = None;
     if text.is_empty() {
         return Ok(0);
     }
@@ -174,8 +181,10 @@ pub(super) fn common_index(one: &str, other: &str, completions: i64) -> Option<i
     let intervals = |text: &str| -> Vec<(i64, i64)> {
         text.split(',').filter_map(|interval| interval_of(interval, completions).ok()).collect()
     };
-    let (one, other) = (intervals(one), intervals(other));
-    let (mut ones, mut others) = (one.iter().peekable(), other.iter().peekable());
+    let one = intervals(one);
+    let other = intervals(other);
+    let mut ones = one.iter().peekable();
+    let mut others = other.iter().peekable();
     while let (Some(left), Some(right)) = (ones.peek(), others.peek()) {
         if left.0 <= right.1 && right.0 <= left.1 {
             return Some(left.0.max(right.0));

@@ -118,7 +118,8 @@ fn generate_selector(object: &mut Value) {
     if object["spec"]["manualSelector"] == true {
         return;
     }
-    let (name, uid) = (meta::name(object).to_owned(), meta::uid(object).to_owned());
+    let name = meta::name(object).to_owned();
+    let uid = meta::uid(object).to_owned();
     let pairs = NAME_LABELS.map(|label| (label, &name)).into_iter().chain(UID_LABELS.map(|label| (label, &uid)));
     for (label, value) in pairs {
         let labels = &mut object["spec"]["template"]["metadata"]["labels"];
@@ -144,7 +145,8 @@ fn check_generated(object: &Value, errors: &mut Errors) {
     if *spec.get("manualSelector").value == json!(true) || spec.get("selector").is_absent() {
         return;
     }
-    let (name, uid) = (meta::name(object), meta::uid(object));
+    let name = meta::name(object);
+    let uid = meta::uid(object);
     let labels = &object["spec"]["template"]["metadata"]["labels"];
     let expected: Vec<(&str, &str)> =
         UID_LABELS.iter().zip(&NAME_LABELS).flat_map(|(of_uid, of_name)| [(*of_uid, uid), (*of_name, name)]).collect();
@@ -209,7 +211,8 @@ pub(super) fn check_spec(spec: &At<'_>, errors: &mut Errors) {
 
 fn check_indexed(spec: &At<'_>, errors: &mut Errors) {
     let number = |field: &str| spec.get(field).number();
-    let (completions, failed) = (spec.get("completions"), spec.get("maxFailedIndexes"));
+    let completions = spec.get("completions");
+    let failed = spec.get("maxFailedIndexes");
     if completions.is_absent() {
         completions.required("when completion mode is Indexed", errors);
     }
@@ -258,7 +261,8 @@ fn check_host_names(object: &Value, errors: &mut Errors) {
 }
 
 fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
-    let (spec, before) = (At::root(new).get("spec"), At::root(old).get("spec"));
+    let spec = At::root(new).get("spec");
+    let before = At::root(old).get("spec");
     let completions = spec.get("completions");
     if spec.get("completionMode").text() != "Indexed" {
         completions.immutable(&before.get("completions"), errors);
@@ -283,12 +287,14 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
 
 /// The pod template is immutable, but a suspended Job without active pods may change its scheduling directives and resources.
 fn check_template(new: &Value, old: &Value, errors: &mut Errors) {
-    let (mut compared, template) = (old["spec"]["template"]["spec"].clone(), &new["spec"]["template"]["spec"]);
+    let mut compared = old["spec"]["template"]["spec"].clone();
+    let template = &new["spec"]["template"]["spec"];
     let never_ran = old["status"].get("startTime").is_none();
     let has_pods = old["status"]["active"].as_i64().is_some_and(|active| active != 0);
     let is_open = old["spec"]["suspend"] == true && (never_ran || has_condition(old, "Suspended")) && !has_pods;
     if !is_open {
-        let (new, old) = (At::root(new).get("spec.template"), At::root(old).get("spec.template"));
+        let new = At::root(new).get("spec.template");
+        let old = At::root(old).get("spec.template");
         return new.immutable_as("core.PodTemplateSpec", &old, errors);
     }
     for pointer in ["/nodeSelector", "/tolerations", "/schedulingGates", "/affinity/nodeAffinity"] {

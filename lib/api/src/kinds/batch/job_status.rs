@@ -53,7 +53,8 @@ impl Update<'_> {
     fn changes(&self, fields: &[&str]) -> bool {
         let says_nothing = |value: &Value| value.is_null() || *value == 0;
         fields.iter().any(|field| {
-            let (new, old) = (self.status.get(field).value, &self.old["status"][*field]);
+            let new = self.status.get(field).value;
+            let old = &self.old["status"][*field];
             new != old && !(says_nothing(new) && says_nothing(old))
         })
     }
@@ -109,7 +110,9 @@ impl Update<'_> {
     }
 
     fn check_times(&self, errors: &mut Errors) {
-        let (started, completed, spec) = (self.status.get("startTime"), self.status.get("completionTime"), &self.new["spec"]);
+        let started = self.status.get("startTime");
+        let completed = self.status.get("completionTime");
+        let spec = &self.new["spec"];
         if completed.is_set() != self.is("Complete") && (self.flips(&["Complete"]) || self.changes(&["completionTime"])) {
             if completed.is_set() {
                 completed.invalid("cannot set completionTime when there is no Complete=True condition", errors);
@@ -170,7 +173,8 @@ impl Update<'_> {
                 at.invalid(format!("error parsing {field}: {problem}"), errors);
             }
         }
-        let (completed, failed) = (self.status.get("completedIndexes"), self.status.get("failedIndexes"));
+        let completed = self.status.get("completedIndexes");
+        let failed = self.status.get("failedIndexes");
         if self.changes(&["completedIndexes"]) && !completed.is_empty() && spec["completionMode"] != "Indexed" {
             completed.invalid("cannot set non-empty completedIndexes when non-indexed completion mode", errors);
         }

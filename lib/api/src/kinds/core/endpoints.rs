@@ -40,7 +40,8 @@ fn check(object: &Value, errors: &mut Errors) {
             subset.required("must specify `addresses` or `notReadyAddresses`", errors);
         }
         for address in subset.items("addresses").chain(subset.items("notReadyAddresses")) {
-            let (ip, node) = (address.get("ip"), address.get("nodeName"));
+            let ip = address.get("ip");
+            let node = address.get("nodeName");
             cidr::check_address(&ip, errors);
             address.get("hostname").named(names::dns_label, errors);
             if node.is_set() {

@@ -142,7 +142,8 @@ fn check_amounts(limit: &At<'_>, errors: &mut Errors) {
             && all != part
             && !requirements::may_be_overcommitted(resource)
         {
-            let (all, part) = (shown(value), shown(request));
+            let all = shown(value);
+            let part = shown(request);
             let detail = format!("default value {all} must equal to defaultRequest value {part} in {resource}");
             At::new(request, at("defaultRequest")).invalid(detail, errors);
         }

@@ -123,7 +123,8 @@ pub static PERSISTENT_VOLUME: Kind = Kind {
 fn set_phase_transition_time(new: &mut Value, old: &Value, now: Timestamp) {
     const DATED: &str = "lastPhaseTransitionTime";
     let is_same = text(new, "/status/phase") == text(old, "/status/phase");
-    let (given, before) = (&new["status"][DATED], &old["status"][DATED]);
+    let given = &new["status"][DATED];
+    let before = &old["status"][DATED];
     if is_same && given.is_null() {
         keep(&mut new["status"], &old["status"], DATED);
     } else if !is_same && (given.is_null() || given == before) {
@@ -194,7 +195,8 @@ fn check_sources(spec: &At<'_>, errors: &mut Errors) {
         }
         spec.get(sources::name_of_second(kind)).forbidden("may not specify more than 1 volume type", errors);
     }
-    let (path, policy) = (spec.get("hostPath.path"), spec.get("persistentVolumeReclaimPolicy"));
+    let path = spec.get("hostPath.path");
+    let policy = spec.get("persistentVolumeReclaimPolicy");
     let is_root = path.text().starts_with('/') && path.text().split('/').all(|step| matches!(step, "" | "."));
     if is_root && policy.text() == "Recycle" {
         policy.forbidden("may not be 'recycle' for a hostPath mount of '/'", errors);
@@ -242,7 +244,8 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
             .forbidden(format!("spec.persistentvolumesource is immutable after creation\n{difference}"), errors);
     }
     At::new(&new["spec"]["volumeMode"], "volumeMode").immutable(&At::new(&old["spec"]["volumeMode"], ""), errors);
-    let (affinity, changed) = (&old["spec"]["nodeAffinity"], &new["spec"]["nodeAffinity"]);
+    let affinity = &old["spec"]["nodeAffinity"];
+    let changed = &new["spec"]["nodeAffinity"];
     if !affinity.is_null() && with_newer_labels(affinity, changed) != *changed {
         let detail = "field is immutable, except for updating from beta label to GA";
         errors.push(FieldError::invalid_as("*core.VolumeNodeAffinity", "nodeAffinity", changed, detail));

@@ -98,10 +98,12 @@ fn normalize_data_source(claim: &mut Value, old: Option<&Value>) {
     if is_elsewhere && old.is_some_and(|old| old["spec"].get("dataSourceRef").is_none()) {
         claim["spec"].as_object_mut().into_iter().for_each(|spec| drop(spec.remove("dataSourceRef")));
     }
-    let (source, newer) = (claim["spec"].get("dataSource").cloned(), claim["spec"].get("dataSourceRef").cloned());
+    let source = claim["spec"].get("dataSource").cloned();
+    let newer = claim["spec"].get("dataSourceRef").cloned();
     let had_none = old.is_some_and(|old| ["dataSource", "dataSourceRef"].iter().all(|field| old["spec"].get(field).is_none()));
     let is_known = |source: &Value| {
-        let (group, kind) = (text(source, "/apiGroup"), text(source, "/kind"));
+        let group = text(source, "/apiGroup");
+        let kind = text(source, "/kind");
         matches!((group, kind), ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot"))
     };
     match (source, newer) {

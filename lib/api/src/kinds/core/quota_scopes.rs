@@ -63,7 +63,9 @@ fn check_selector(spec: &At<'_>, errors: &mut Errors) {
     let mut names = Vec::new();
     for requirement in at.each() {
         let field = |name: &str| At::new(requirement.get(name).value, format!("{}.{name}", at.path));
-        let (scope, operator, values) = (field("scopeName"), field("operator"), field("values"));
+        let scope = field("scopeName");
+        let operator = field("operator");
+        let values = field("values");
         if !STANDARD.contains(&scope.text()) {
             scope.invalid("unsupported scope", errors);
         }

@@ -120,7 +120,8 @@ fn check_subject(subject: &At<'_>, errors: &mut Errors) {
         return subject.get("kind").text_one_of(KINDS, errors);
     }
     for (kind, field) in SUBJECTS {
-        let (own, at) = (subject.get("kind").text() == kind, subject.get(field));
+        let own = subject.get("kind").text() == kind;
+        let at = subject.get(field);
         match (own, at.is_set()) {
             (true, false) => at.required(&format!("{field} is required when subject kind is '{kind}'"), errors),
             (false, true) => at.forbidden(format!("{field} is forbidden when subject kind is not '{kind}'"), errors),
@@ -135,7 +136,8 @@ fn check_subject(subject: &At<'_>, errors: &mut Errors) {
 
 /// Validates a ServiceAccount subject. The name `*` matches every ServiceAccount in the namespace.
 fn check_service_account(account: &At<'_>, errors: &mut Errors) {
-    let (name, namespace) = (account.get("name"), account.get("namespace"));
+    let name = account.get("name");
+    let namespace = account.get("namespace");
     if name.text() != "*" {
         name.must_be_named(names::dns_subdomain, errors);
     }

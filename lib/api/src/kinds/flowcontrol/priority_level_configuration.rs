@@ -45,7 +45,9 @@ pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
             annotations.forbidden(format!("annotation '{PRESERVE_ZERO}' is forbidden"), errors);
         }
         let spec = At::root(object).get("spec");
-        let (type_, limited, exempt) = (spec.get("type"), spec.get("limited"), spec.get("exempt"));
+        let type_ = spec.get("type");
+        let limited = spec.get("limited");
+        let exempt = spec.get("exempt");
         if (meta::name(object) == "exempt") != (type_.text() == "Exempt") {
             type_.invalid("must be 'Exempt' if and only if `name` is 'exempt'", errors);
         }
@@ -96,7 +98,8 @@ pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
 
 /// Validates `nominalConcurrencyShares` and `lendablePercent`.
 fn check_shares(level: &At<'_>, errors: &mut Errors) {
-    let (shares, lendable) = (level.get("nominalConcurrencyShares"), level.get("lendablePercent"));
+    let shares = level.get("nominalConcurrencyShares");
+    let lendable = level.get("lendablePercent");
     if shares.number().is_some_and(|number| number < 0) {
         shares.invalid("must be a non-negative integer", errors);
     }
@@ -112,7 +115,8 @@ fn check_limited(limited: &At<'_>, errors: &mut Errors) {
         borrowing.invalid("if specified, must be a non-negative integer", errors);
     }
     let response = limited.get("limitResponse");
-    let (type_, queuing) = (response.get("type"), response.get("queuing"));
+    let type_ = response.get("type");
+    let queuing = response.get("queuing");
     match type_.text() {
         "Reject" if queuing.is_set() => queuing.forbidden("must be nil if limited.limitResponse.type is not Limited", errors),
         "Reject" => {}

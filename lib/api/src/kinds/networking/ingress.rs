@@ -36,7 +36,8 @@ pub static INGRESS: Kind = Kind {
     validate_status: |new, old, errors| {
         let had = |address: &str| items(old, "/status/loadBalancer/ingress").any(|entry| text(entry, "/ip") == address);
         for entry in At::root(new).items("status.loadBalancer.ingress") {
-            let (address, host) = (entry.get("ip"), entry.get("hostname"));
+            let address = entry.get("ip");
+            let host = entry.get("hostname");
             if !address.is_empty() && !had(address.text()) {
                 cidr::check_address(&address, errors);
             }
@@ -77,7 +78,8 @@ pub static INGRESS: Kind = Kind {
 
 fn check(object: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
-    let (rules, backend) = (spec.get("rules"), spec.get("defaultBackend"));
+    let rules = spec.get("rules");
+    let backend = spec.get("defaultBackend");
     if rules.is_empty() && backend.is_absent() {
         let rules = if rules.is_absent() { At::new(&Value::Null, "") } else { rules.clone() };
         At::new(rules.value, &spec.path).invalid("either `defaultBackend` or `rules` must be specified", errors);
@@ -134,7 +136,8 @@ fn check_host(host: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_path(path: &At<'_>, errors: &mut Errors) {
-    let (type_, text) = (path.get("pathType"), path.get("path"));
+    let type_ = path.get("pathType");
+    let text = path.get("path");
     if type_.is_absent() {
         return type_.required("pathType must be specified", errors);
     }
@@ -157,13 +160,15 @@ fn check_path(path: &At<'_>, errors: &mut Errors) {
 
 fn check_backend(backend: &At<'_>, errors: &mut Errors) {
     let empty = At { value: &json!(""), path: backend.path.clone() };
-    let (resource, service) = (backend.get("resource"), backend.get("service"));
+    let resource = backend.get("resource");
+    let service = backend.get("service");
     match (resource.is_set(), service.is_set()) {
         (true, true) => empty.invalid("cannot set both resource and service backends", errors),
         (true, false) => check_reference(&resource, errors),
         (false, true) => {
             service.get("name").must_be_named(names::dns_label, errors);
-            let (port, number) = (service.get("port.name"), service.get("port.number"));
+            let port = service.get("port.name");
+            let number = service.get("port.number");
             match (!port.is_empty(), number.number().is_some_and(|number| number != 0)) {
                 (true, true) => empty.invalid("cannot set both port name & port number", errors),
                 (true, false) => port.named(names::port_name, errors),

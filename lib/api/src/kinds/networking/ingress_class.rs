@@ -68,7 +68,8 @@ pub(super) fn check_reference(reference: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_scope(parameters: &At<'_>, errors: &mut Errors) {
-    let (scope, namespace) = (parameters.get("scope"), parameters.get("namespace"));
+    let scope = parameters.get("scope");
+    let namespace = parameters.get("namespace");
     if scope.is_absent() {
         return scope.required("", errors);
     }

@@ -59,7 +59,8 @@ fn ranges(policy: &Value) -> impl Iterator<Item = &str> {
 
 fn check_port(at: &At<'_>, errors: &mut Errors) {
     at.get("protocol").one_of(&["TCP", "UDP", "SCTP"], errors);
-    let (port, end) = (at.get("port"), at.get("endPort"));
+    let port = at.get("port");
+    let end = at.get("endPort");
     match port.value {
         Value::Null if end.is_set() => end.invalid("may not be specified when `port` is not specified", errors),
         Value::String(_) => {
@@ -141,7 +142,8 @@ mod tests {
     #[test]
     fn existing_invalid_cidr_is_tolerated_on_update() {
         let policy = |cidr: &str| json!({"spec": {"podSelector": {}, "egress": [{"to": [{"ipBlock": {"cidr": cidr}}]}]}});
-        let (old, other) = (policy("10.0.0.0/08"), policy("10.0.0.0/09"));
+        let old = policy("10.0.0.0/08");
+        let other = policy("10.0.0.0/09");
         let refusal =
             "spec.egress[0].to[0].ipBlock.cidr: Invalid value: \"10.0.0.0/08\": must not have leading 0s in IP or prefix length";
         assert_eq!(NETWORK_POLICY.validate(&old)[0].to_string(), refusal);

@@ -16,7 +16,8 @@ pub static SERVICE_CIDR: Kind = Kind {
     validate: |object, errors| check(&At::root(object).get("spec.cidrs"), errors),
     validated_once: true,
     validate_update: |new, old, errors| {
-        let (new, old) = (At::root(new).get("spec.cidrs"), At::root(old).get("spec.cidrs"));
+        let new = At::root(new).get("spec.cidrs");
+        let old = At::root(old).get("spec.cidrs");
         let becomes_dual_stack = (old.len(), new.len()) == (1, 2);
         if old.len() != new.len() && !becomes_dual_stack {
             return new.immutable(&old, errors);

@@ -25,7 +25,8 @@ pub(super) fn is_mirror(pod: &Value) -> bool {
 
 /// Validates the annotations of a pod or pod template against its `spec`.
 pub(super) fn check(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
-    let (mirror, cost) = (one(annotations, MIRROR), one(annotations, DELETION_COST));
+    let mirror = one(annotations, MIRROR);
+    let cost = one(annotations, DELETION_COST);
     if mirror.is_set() && spec.get("nodeName").is_empty() {
         mirror.invalid("must set spec.nodeName if mirror pod annotation is set", errors);
     }
@@ -98,7 +99,8 @@ fn compare(profile: &At<'_>, annotation: &At<'_>, what: &str, errors: &mut Error
     if profile.is_absent() || annotation.is_absent() {
         return;
     }
-    let ([type_, name], annotated) = (["type", "localhostProfile"].map(|field| profile.get(field)), annotation.text());
+    let [type_, name] = ["type", "localhostProfile"].map(|field| profile.get(field));
+    let annotated = annotation.text();
     let is_same = match type_.text() {
         "Unconfined" => annotated == "unconfined",
         "RuntimeDefault" => annotated == "runtime/default" || what == "seccomp" && annotated == "docker/default",
@@ -168,7 +170,8 @@ mod tests {
                 "a[container.apparmor.security.beta.kubernetes.io/c]: Invalid value: \"x\": invalid AppArmor profile name: \"x\"",
             ),
         ] {
-            let (annotations, spec) = (json!({ key: value }), json!({"containers": [{"name": "c"}]}));
+            let annotations = json!({ key: value });
+            let spec = json!({"containers": [{"name": "c"}]});
             let mut errors = Errors::new();
             check(&At::new(&annotations, "a"), &At::new(&spec, "spec"), &mut errors);
             assert_eq!(texts(&errors).join("\n"), wanted);
@@ -179,7 +182,8 @@ mod tests {
     fn seccomp_annotation_and_field_must_match() {
         let found = |annotation: &str, type_: &str| {
             let spec = json!({"securityContext": {"seccompProfile": {"type": type_, "localhostProfile": "a"}}});
-            let (annotations, mut errors) = (json!({ SECCOMP_OF_POD: annotation }), Errors::new());
+            let annotations = json!({ SECCOMP_OF_POD: annotation });
+            let mut errors = Errors::new();
             check_profiles(&At::new(&annotations, ""), &At::new(&spec, "spec"), &mut errors);
             texts(&errors)
         };
@@ -202,7 +206,8 @@ mod tests {
             check_update(&pod(new), &pod(old), &mut errors);
             texts(&errors)
         };
-        let (mirror, other) = (json!({ MIRROR: "x" }), json!({"a": "b"}));
+        let mirror = json!({ MIRROR: "x" });
+        let other = json!({"a": "b"});
         let at = "metadata.annotations[kubernetes.io/config.mirror]: Forbidden: may not";
         assert_eq!(found(other.clone(), json!({})), [""; 0]);
         assert_eq!(found(mirror.clone(), other.clone()), [format!("{at} add mirror pod annotation")]);

@@ -167,7 +167,8 @@ impl<'a> Summary<'a> {
     }
 
     fn add_containers(&mut self, pod: &'a Value, is_ready: bool) {
-        let (mut runs, mut error) = (false, None);
+        let mut runs = false;
+        let mut error = None;
         for status in items(pod, "/status/containerStatuses").collect::<Vec<_>>().into_iter().rev() {
             self.restarts.add(status);
             let waiting = text(status, "/state/waiting/reason");
@@ -194,7 +195,8 @@ impl<'a> Summary<'a> {
 
 /// The termination reason, falling back to the signal or exit code.
 fn ended(state: &Value) -> String {
-    let (reason, signal) = (text(state, "/reason"), state["signal"].as_i64().unwrap_or(0));
+    let reason = text(state, "/reason");
+    let signal = state["signal"].as_i64().unwrap_or(0);
     match signal {
         _ if !reason.is_empty() => reason.to_owned(),
         0 => format!("ExitCode:{}", state["exitCode"].as_i64().unwrap_or(0)),
@@ -247,7 +249,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(1000))]
         #[test]
         fn partially_decoded_pod_gives_the_same_row_as_full_pod(pod in pod()) {
-            let (parts, now) = (Parts::Only(&[SHOWN]).decode(pod.to_string().as_bytes())?, "2026-01-01T00:05:00Z".parse()?);
+            let parts = Parts::Only(&[SHOWN]).decode(pod.to_string().as_bytes())?;
+            let now = "2026-01-01T00:05:00Z".parse()?;
             prop_assert_eq!((cells(&parts, now), row_conditions(&parts)), (cells(&pod, now), row_conditions(&pod)));
         }
     }

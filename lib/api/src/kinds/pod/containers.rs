@@ -184,7 +184,8 @@ fn volume_paths<'a>(container: &At<'a>, list: &str, path: &str) -> Vec<(&'a str,
 }
 
 fn check_mounts(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
-    let (all, devices) = (container.get("volumeMounts"), volume_paths(container, "volumeDevices", "devicePath"));
+    let all = container.get("volumeMounts");
+    let devices = volume_paths(container, "volumeDevices", "devicePath");
     let mut taken = BTreeSet::new();
     for mount in all.each() {
         let [name, path, part, expression] = ["name", "mountPath", "subPath", "subPathExpr"].map(|field| mount.get(field));
@@ -232,9 +233,11 @@ fn check_propagation(mount: &At<'_>, all: &At<'_>, container: &At<'_>, errors: &
 
 fn check_devices(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
     let mounts = volume_paths(container, "volumeMounts", "mountPath");
-    let (mut names, mut taken) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut taken = BTreeSet::new();
     for device in container.items("volumeDevices") {
-        let (name, path) = (device.get("name"), device.get("devicePath"));
+        let name = device.get("name");
+        let path = device.get("devicePath");
         let volume = pod.volumes.get(name.text());
         device.must_have(&["name"], errors);
         if !names.insert(name.text()) && !name.is_empty() {
@@ -267,7 +270,8 @@ fn check_devices(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
 
 /// <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/#container-resize-policies>
 fn check_resize(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
-    let (all, never) = (container.get("resizePolicy"), pod.spec.get("restartPolicy").text() == "Never");
+    let all = container.get("resizePolicy");
+    let never = pod.spec.get("restartPolicy").text() == "Never";
     let mut seen = BTreeSet::new();
     for policy in all.each() {
         let [resource, restart] = ["resourceName", "restartPolicy"].map(|field| policy.get(field).shown_at(&all.path));
@@ -284,7 +288,8 @@ fn check_resize(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
 
 /// <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#container-restart-rules>
 fn check_restart(container: &At<'_>, errors: &mut Errors) {
-    let (policy, rules) = (container.get("restartPolicy"), container.get("restartPolicyRules"));
+    let policy = container.get("restartPolicy");
+    let rules = container.get("restartPolicyRules");
     if policy.is_absent() && !rules.is_empty() {
         policy.required("must specify restartPolicy when restart rules are used", errors);
     }
@@ -312,8 +317,10 @@ mod tests {
         let first = |container: Value| {
             let mut whole = json!({"name": "a", "image": "b"});
             whole.as_object_mut().into_iter().for_each(|to| to.extend(container.as_object().cloned().unwrap_or_default()));
-            let (spec, mut errors) = (json!({ "containers": [whole] }), Vec::new());
-            let (spec, volume) = (At::new(&spec, "spec"), json!({"name": "v", "emptyDir": {}}));
+            let spec = json!({ "containers": [whole] });
+            let mut errors = Vec::new();
+            let spec = At::new(&spec, "spec");
+            let volume = json!({"name": "v", "emptyDir": {}});
             let volumes = [("v", At::new(&volume, "spec.volumes[0]"))].into();
             check(&Pod { spec: &spec, volumes, claims: BTreeSet::new() }, &mut errors);
             errors.first().map(ToString::to_string).unwrap_or_default()

@@ -115,7 +115,8 @@ fn split(path: &str) -> Option<(&str, &str)> {
 
 /// Validates a `fieldRef`.
 pub(super) fn check_field(field: &At<'_>, supported: &[&str], errors: &mut Errors) {
-    let (version, path) = (field.get("apiVersion"), field.get("fieldPath"));
+    let version = field.get("apiVersion");
+    let path = field.get("fieldPath");
     if !version.must_be_set(errors) || !path.must_be_set(errors) {
         return;
     }
@@ -144,7 +145,9 @@ pub(super) fn check_field(field: &At<'_>, supported: &[&str], errors: &mut Error
 
 /// Validates a `resourceFieldRef` and its divisor. In a volume (`is_file`), `containerName` is required.
 pub(super) fn check_resource(source: &At<'_>, is_file: bool, errors: &mut Errors) {
-    let (container, resource, divisor) = (source.get("containerName"), source.get("resource"), source.get("divisor"));
+    let container = source.get("containerName");
+    let resource = source.get("resource");
+    let divisor = source.get("divisor");
     let pages = |name: &str| name.starts_with("requests.hugepages-") || name.starts_with("limits.hugepages-");
     let name = resource.text();
     if is_file && container.is_empty() {
@@ -178,7 +181,8 @@ mod tests {
     #[test]
     fn value_from_requires_one_valid_source() {
         let first = |variable: Value| {
-            let (container, mut errors) = (json!({ "env": [variable] }), Vec::new());
+            let container = json!({ "env": [variable] });
+            let mut errors = Vec::new();
             check(&At::new(&container, "c"), &mut errors);
             errors.first().map(ToString::to_string).unwrap_or_default()
         };
@@ -214,7 +218,8 @@ mod tests {
     fn file_key_ref_must_reference_an_empty_dir_volume() {
         let env = json!([{"name": "A", "valueFrom": {"fileKeyRef": {"key": "K", "path": "f", "volumeName": "v"}}}]);
         let first = |volumes: Value| {
-            let (spec, mut errors) = (json!({"containers": [{ "env": env }], "volumes": volumes}), Vec::new());
+            let spec = json!({"containers": [{ "env": env }], "volumes": volumes});
+            let mut errors = Vec::new();
             check_file_volumes(&At::new(&spec, "spec"), &mut errors);
             errors.first().map(ToString::to_string).unwrap_or_default()
         };

@@ -32,7 +32,8 @@ fn check_probe(probe: &At<'_>, is_readiness: bool, grace: Option<i64>, errors: &
     for field in ["initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"] {
         probe.get(field).not_negative(errors);
     }
-    let (own, successes) = (probe.get("terminationGracePeriodSeconds"), probe.get("successThreshold"));
+    let own = probe.get("terminationGracePeriodSeconds");
+    let successes = probe.get("successThreshold");
     own.positive(errors);
     if is_readiness {
         if own.is_set() {

@@ -39,7 +39,8 @@ pub(super) fn check(volume: &At<'_>, found: &mut Vec<String>) {
 fn warn_overlaps(volume: &At<'_>, what: &str, files: Vec<File<'_>>, found: &mut Vec<String>) {
     for (index, file) in files.iter().enumerate() {
         for other in files[..index].iter().filter(|other| file.overlaps(other)) {
-            let (name, both) = (volume.get("name").text(), format!("{} with {}", file.shown(), other.shown()));
+            let name = volume.get("name").text();
+            let both = format!("{} with {}", file.shown(), other.shown());
             found.push(format!("volume {name:?} ({what}): overlapping paths: {both}"));
         }
     }

@@ -75,7 +75,9 @@ pub(crate) fn check_node_selector(selector: &At<'_>, errors: &mut Errors) {
 /// Validates a node selector term. Invalid label values never match, and are allowed only in preferred terms.
 fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
     for requirement in term.items("matchExpressions") {
-        let (key, operator, values) = (requirement.get("key"), requirement.get("operator"), requirement.get("values"));
+        let key = requirement.get("key");
+        let operator = requirement.get("operator");
+        let values = requirement.get("values");
         match operator.text() {
             "In" | "NotIn" if values.is_empty() => {
                 values.required("must be specified when `operator` is 'In' or 'NotIn'", errors);
@@ -93,7 +95,9 @@ fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
         values.each().filter(|_| is_required).for_each(|value| value.validate_with(names::label_value, errors));
     }
     for requirement in term.items("matchFields") {
-        let (key, operator, values) = (requirement.get("key"), requirement.get("operator"), requirement.get("values"));
+        let key = requirement.get("key");
+        let operator = requirement.get("operator");
+        let values = requirement.get("values");
         if !matches!(operator.text(), "In" | "NotIn") {
             operator.quote_text("not a valid selector operator", errors);
         } else if values.len() != 1 {
@@ -124,7 +128,9 @@ fn check_pod_term(term: &At<'_>, errors: &mut Errors) {
 
 /// Validates `matchLabelKeys` and `mismatchLabelKeys`.
 fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
-    let (selector, own, other) = (term.get("labelSelector"), term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
+    let selector = term.get("labelSelector");
+    let own = term.get("matchLabelKeys");
+    let other = term.get("mismatchLabelKeys");
     for keys in [&own, &other].into_iter().filter(|keys| !keys.is_empty()) {
         match selector.is_absent() {
             true => keys.forbidden("must not be specified when labelSelector is not set", errors),
@@ -243,7 +249,8 @@ mod tests {
     use super::*;
 
     fn texts(spec: &Value) -> Vec<String> {
-        let (at, mut errors) = (At::new(spec, "spec"), Vec::new());
+        let at = At::new(spec, "spec");
+        let mut errors = Vec::new();
         check_affinity(&at, &mut errors);
         check_spread(&at, &mut errors);
         check_tolerations(&at, &mut errors);

@@ -51,7 +51,8 @@ pub(super) fn set_from_annotations(pod: &mut Value) {
 
 /// Adds warnings for the non-functional seccomp annotations and the deprecated AppArmor annotations.
 pub(super) fn check(holder: &At<'_>, found: &mut Vec<String>) {
-    let (spec, is_pod) = (holder.get("spec"), holder.path.is_empty());
+    let spec = holder.get("spec");
+    let is_pod = holder.path.is_empty();
     let mut tell = |key: &str, since: &str| {
         found.push(format!("{}[{key}]: {since}", holder.get("metadata.annotations").path));
     };
@@ -62,8 +63,10 @@ pub(super) fn check(holder: &At<'_>, found: &mut Vec<String>) {
     }
     let of_pod = spec.get("securityContext.appArmorProfile");
     for container in LISTS.iter().flat_map(|list| spec.items(list)) {
-        let (context, name) = (container.get("securityContext"), container.get("name").text());
-        let (old_seccomp, old_apparmor) = (format!("{SECCOMP}{name}"), format!("{APPARMOR}{name}"));
+        let context = container.get("securityContext");
+        let name = container.get("name").text();
+        let old_seccomp = format!("{SECCOMP}{name}");
+        let old_apparmor = format!("{APPARMOR}{name}");
         if context.get("seccompProfile").is_absent() && annotation(&old_seccomp).is_some() {
             tell(&old_seccomp, seccomp);
         }

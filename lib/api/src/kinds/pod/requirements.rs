@@ -122,7 +122,8 @@ fn check_amount(name: &str, at: &At<'_>, errors: &mut Errors) {
 
 /// Validates requests, limits and claims. `allowed` validates each resource name, and `claims` holds the pod's claim names.
 pub(super) fn check(resources: &At<'_>, claims: &BTreeSet<&str>, allowed: fn(&str, &At<'_>, &mut Errors), errors: &mut Errors) {
-    let (limits, requests) = (resources.get("limits"), resources.get("requests"));
+    let limits = resources.get("limits");
+    let requests = resources.get("requests");
     for (name, at) in resources.members("limits") {
         allowed(name, &at, errors);
         check_amount(name, &at, errors);
@@ -155,7 +156,8 @@ pub(super) fn check(resources: &At<'_>, claims: &BTreeSet<&str>, allowed: fn(&st
 fn check_claims(resources: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for claim in resources.items("claims") {
-        let (name, request) = (claim.get("name"), claim.get("request"));
+        let name = claim.get("name");
+        let request = claim.get("request");
         if name.is_empty() {
             claim.required("", errors);
             continue;

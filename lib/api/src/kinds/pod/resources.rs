@@ -133,7 +133,8 @@ fn of_containers_or(spec: &Value, field: &str, default: &Amounts) -> Amounts {
 fn of_containers_by(spec: &Value, amounts_of: impl Fn(&Value, bool) -> Amounts) -> Amounts {
     let mut running = Amounts::new();
     items(spec, "/containers").for_each(|container| add(&mut running, &amounts_of(container, true)));
-    let (mut sidecars, mut peak) = (Amounts::new(), Amounts::new());
+    let mut sidecars = Amounts::new();
+    let mut peak = Amounts::new();
     for container in items(spec, "/initContainers") {
         let is_sidecar = container["restartPolicy"] == "Always";
         let own = amounts_of(container, is_sidecar);
@@ -160,9 +161,11 @@ pub fn qos_class(spec: &Value) -> &'static str {
     let counted = |amounts: Amounts| -> Amounts {
         amounts.into_iter().filter(|(name, amount)| matches!(name.as_str(), "cpu" | "memory") && !amount.is_zero()).collect()
     };
-    let (mut any, mut guaranteed) = (false, true);
+    let mut any = false;
+    let mut guaranteed = true;
     for container in containers.chain(whole) {
-        let (requests, limits) = (counted(amounts(container, "requests")), counted(amounts(container, "limits")));
+        let requests = counted(amounts(container, "requests"));
+        let limits = counted(amounts(container, "limits"));
         any |= !requests.is_empty() || !limits.is_empty();
         let equal = requests.iter().all(|(name, amount)| limits.get(name) == Some(amount));
         guaranteed &= limits.len() == 2 && equal;
@@ -184,7 +187,8 @@ pub(super) fn check(spec: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors)
         own.get("claims").forbidden("claims may not be set for Resources at pod-level", errors);
     }
     requirements::check(&own, claims, requirements::of_pod, errors);
-    let (requests, limits) = (amounts(spec.value, "requests"), amounts(spec.value, "limits"));
+    let requests = amounts(spec.value, "requests");
+    let limits = amounts(spec.value, "limits");
     for (name, wanted) in of_containers(spec.value, "requests") {
         if requests.get(&name).is_some_and(|own| *own < wanted) {
             let at = At { path: own.path.field("requests").key(&name), value: &own.value["requests"][&name] };
@@ -278,7 +282,8 @@ mod tests {
     fn pod_level_resources_must_cover_container_resources() {
         let check = |resources: Value, wanted: &[&str]| {
             let container = json!({"resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "2"}}});
-            let (spec, mut errors) = (json!({"containers": [container, container], "resources": resources}), Vec::new());
+            let spec = json!({"containers": [container, container], "resources": resources});
+            let mut errors = Vec::new();
             check(&At::new(&spec, "spec"), &BTreeSet::new(), &mut errors);
             assert_eq!(errors.iter().map(ToString::to_string).collect::<Vec<_>>(), wanted, "{resources}");
         };
@@ -293,7 +298,8 @@ mod tests {
         );
         let pages = json!({"resources": {"limits": {"cpu": "1", "hugepages-2Mi": "4Mi"}, "requests": {"hugepages-2Mi": "4Mi"}}});
         let resources = json!({"limits": {"cpu": "2", "hugepages-2Mi": "6Mi"}, "requests": {"hugepages-2Mi": "6Mi"}});
-        let (spec, mut errors) = (json!({"containers": [pages, pages], "resources": resources}), Vec::new());
+        let spec = json!({"containers": [pages, pages], "resources": resources});
+        let mut errors = Vec::new();
         super::check(&At::new(&spec, "spec"), &BTreeSet::new(), &mut errors);
         let limit = "spec.resources.limits[hugepages-2Mi]: Invalid value: \"6Mi\": must be greater than or equal to aggregate container limits of 8Mi";
         assert!(errors.iter().any(|error| error.to_string() == limit), "{errors:?}");

@@ -102,7 +102,8 @@ pub(super) fn check_user_namespace(spec: &At<'_>, errors: &mut Errors) {
 pub(super) fn check_host_processes(spec: &At<'_>, errors: &mut Errors) {
     const HOST_PROCESS: &str = "securityContext.windowsOptions.hostProcess";
     let of_pod = spec.get(HOST_PROCESS).value.as_bool();
-    let (mut count, mut processes) = (0, 0);
+    let mut count = 0;
+    let mut processes = 0;
     for container in CONTAINERS.iter().flat_map(|list| spec.items(list)) {
         let own = container.get(HOST_PROCESS);
         if let (Some(of_pod), Some(value)) = (of_pod, own.value.as_bool())
@@ -227,7 +228,8 @@ fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
     if profile.is_absent() {
         return;
     }
-    let (kind, name) = (profile.get("type"), profile.get("localhostProfile"));
+    let kind = profile.get("type");
+    let name = profile.get("localhostProfile");
     match kind.text() {
         "" => kind.required("type is required when seccompProfile is set", errors),
         _ => kind.one_of(&PROFILES, errors),
@@ -245,14 +247,16 @@ fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
 
 /// Validates the Windows GMSA credential spec name and the AppArmor profile.
 fn check_others(context: &At<'_>, errors: &mut Errors) {
-    let (account, profile) = (context.get("windowsOptions.gmsaCredentialSpecName"), context.get("appArmorProfile"));
+    let account = context.get("windowsOptions.gmsaCredentialSpecName");
+    let profile = context.get("appArmorProfile");
     if account.is_set() {
         account.validate_with(names::dns_subdomain, errors);
     }
     if profile.is_absent() {
         return;
     }
-    let (kind, name) = (profile.get("type"), profile.get("localhostProfile"));
+    let kind = profile.get("type");
+    let name = profile.get("localhostProfile");
     match kind.text() {
         "" => kind.required("type is required when appArmorProfile is set", errors),
         "Localhost" if name.is_empty() => name.required("must be set when AppArmor type is Localhost", errors),
@@ -276,7 +280,8 @@ mod tests {
     use super::*;
 
     fn check_all(spec: &Value, wanted: &[&str]) {
-        let (spec, mut errors) = (At::new(spec, "spec"), Vec::new());
+        let spec = At::new(spec, "spec");
+        let mut errors = Vec::new();
         for container in spec.items("containers") {
             check_container(&container.get("securityContext"), has_user_namespace(&spec), &mut errors);
         }

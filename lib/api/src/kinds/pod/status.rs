@@ -44,7 +44,9 @@ pub(super) fn complete(new: &mut Value, old: &Value) {
 
 /// The pods may have only the fields of the spec that the API server's `reduced_pod` module lists.
 pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
-    let (status, before, mut errors) = (At::root(new).get("status"), At::root(old).get("status"), Vec::new());
+    let status = At::root(new).get("status");
+    let before = At::root(old).get("status");
+    let mut errors = Vec::new();
     annotations::check_update(new, old, &mut errors);
     for condition in status.items("conditions") {
         check_generation(&condition, &mut errors);
@@ -88,7 +90,8 @@ fn check_generation(at: &At<'_>, errors: &mut Errors) {
 fn check_claims(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for claim in status.items("resourceClaimStatuses") {
-        let (name, made) = (claim.get("name"), claim.get("resourceClaimName"));
+        let name = claim.get("name");
+        let made = claim.get("resourceClaimName");
         if !spec.items("resourceClaims").any(|requested| requested.get("name").text() == name.text()) {
             name.quote_text("must match the name of an entry in `spec.resourceClaims`", errors);
         }

@@ -30,7 +30,8 @@ const TERMS: &str = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuring
 pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = validate_pod(new);
     annotations::check_update(new, old, &mut errors);
-    let (spec, before) = (At::root(new).get("spec"), At::root(old).get("spec"));
+    let spec = At::root(new).get("spec");
+    let before = At::root(old).get("spec");
     if !check_images(&spec, &before, &mut errors) || !check_deadline(&spec, &before, &mut errors) {
         return errors;
     }
@@ -132,7 +133,8 @@ fn check_placement(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
     if before.members("nodeSelector").any(|(key, old)| selector.value.get(key) != Some(old.value)) {
         selector.invalid("only additions to spec.nodeSelector are allowed (no mutations or deletions)", errors);
     }
-    let (terms, old) = (spec.get(TERMS), before.get(TERMS));
+    let terms = spec.get(TERMS);
+    let old = before.get(TERMS);
     if !old.is_empty() && old.len() != terms.len() {
         let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
         return errors.push(FieldError::invalid_as("[]core.NodeSelectorTerm", &terms.path, terms.value, detail));

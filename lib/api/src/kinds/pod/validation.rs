@@ -28,7 +28,8 @@ const DNS_MAX: (usize, usize, usize) = (3, 32, 2048);
 /// Validation shared by create and update.
 #[must_use]
 pub fn validate_pod(pod: &Value) -> Vec<FieldError> {
-    let (spec, mut errors) = (At::root(pod).get("spec"), Errors::new());
+    let spec = At::root(pod).get("spec");
+    let mut errors = Errors::new();
     annotations::check(&At::root(pod).get("metadata.annotations"), &spec, &mut errors);
     check_spec(&spec, Holder { name: meta::name(pod), is_pod: true }, &mut errors);
     if spec.get("serviceAccountName").is_empty() {

@@ -70,7 +70,8 @@ pub(super) fn check<'a>(spec: &At<'a>, holder: Holder<'_>, errors: &mut Errors) 
     let made: BTreeSet<String> = spec.items("volumes").filter(is_ephemeral).map(|volume| claim_of(&volume)).collect();
     let mut usable = Usable::new();
     for volume in spec.items("volumes") {
-        let (name, mut own) = (volume.get("name"), Errors::new());
+        let name = volume.get("name");
+        let mut own = Errors::new();
         check_source(&volume, holder, &mut own);
         if is_ephemeral(&volume) && !name.is_empty() {
             let claim = claim_of(&volume);
@@ -158,7 +159,8 @@ fn check_file(item: &At<'_>, errors: &mut Errors) {
 fn check_downward_file(item: &At<'_>, errors: &mut Errors) {
     item.must_have(&["path"], errors);
     paths::not_reserved(&item.get("path"), errors);
-    let (field, resource) = (item.get("fieldRef"), item.get("resourceFieldRef"));
+    let field = item.get("fieldRef");
+    let resource = item.get("resourceFieldRef");
     if field.is_set() {
         environment::check_field(&field, environment::FIELDS_OF_FILES, errors);
         if resource.is_set() {
@@ -191,7 +193,8 @@ fn check_projected(projected: &At<'_>, errors: &mut Errors) {
                 take(&item.get("path"), named.get("name").text(), errors);
             }
         }
-        let (downward, token) = (source.get("downwardAPI"), source.get("serviceAccountToken"));
+        let downward = source.get("downwardAPI");
+        let token = source.get("serviceAccountToken");
         if downward.is_set() {
             given += 1;
             for item in downward.items("items") {
@@ -226,7 +229,8 @@ mod tests {
     fn volume_source_errors_match_kubernetes() {
         let first = |mut volume: Value| {
             volume["name"] = json!("v");
-            let (spec, mut errors) = (json!({ "volumes": [volume] }), Vec::new());
+            let spec = json!({ "volumes": [volume] });
+            let mut errors = Vec::new();
             check(&At::new(&spec, "spec"), Holder { name: "pod", is_pod: true }, &mut errors);
             errors.first().map(ToString::to_string).unwrap_or_default()
         };

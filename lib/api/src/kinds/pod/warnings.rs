@@ -59,7 +59,8 @@ pub(super) fn of_pod(pod: &Value) -> Vec<String> {
 /// Warnings shared by pods and pod templates.
 #[must_use]
 pub fn of_template(holder: &At<'_>) -> Vec<String> {
-    let (spec, mut found) = (holder.get("spec"), Vec::new());
+    let spec = holder.get("spec");
+    let mut found = Vec::new();
     check_places(&spec, &mut found);
     old_annotations(holder, &OLD_ANNOTATIONS, &mut found);
     for volume in spec.items("volumes") {
@@ -102,7 +103,8 @@ fn check_places(spec: &At<'_>, found: &mut Vec<String>) {
     required.for_each(|term| check_node_term(&term, false, found));
     affinity.items(PREFERRED).for_each(|term| check_node_term(&term.get("preference"), true, found));
     for constraint in spec.items("topologySpreadConstraints") {
-        let (key, selector) = (constraint.get("topologyKey"), constraint.get("labelSelector"));
+        let key = constraint.get("topologyKey");
+        let selector = constraint.get("labelSelector");
         found.extend(old_label(key.text()).map(|since| format!("{}: {} is {since}", key.path, key.text())));
         if selector.is_absent() {
             found.push(format!("{}: a null labelSelector results in matching no pod", selector.path));
@@ -137,7 +139,8 @@ fn check_bytes(holder: &At<'_>, field: &str, found: &mut Vec<String>) {
 fn check_variables(container: &At<'_>, found: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for variable in container.items("env") {
-        let (name, value) = (variable.get("name").text(), variable.get("value").text());
+        let name = variable.get("name").text();
+        let value = variable.get("value").text();
         let builds_on = |before: &str| variable.get("valueFrom").is_absent() && value != before && value.contains(before);
         if !seen.insert(name) && !builds_on(&format!("$({name})")) {
             let detail = "which may be dropped when using apply";
@@ -149,8 +152,10 @@ fn check_variables(container: &At<'_>, found: &mut Vec<String>) {
 fn check_ports(ports: Vec<At<'_>>, found: &mut Vec<String>) {
     let number = |port: &At<'_>, field: &str| port.get(field).number().unwrap_or(0);
     for (index, port) in ports.iter().enumerate() {
-        let (address, host) = (port.get("hostIP").text(), number(port, "hostPort"));
-        let (inside, protocol) = (number(port, "containerPort"), port.get("protocol").text());
+        let address = port.get("hostIP").text();
+        let host = number(port, "hostPort");
+        let inside = number(port, "containerPort");
+        let protocol = port.get("protocol").text();
         if !address.is_empty() && host == 0 {
             let name = port.get("name").text();
             let shown = format!("{{Name:{name} HostPort:0 ContainerPort:{inside} Protocol:{protocol} HostIP:{address}}}");
@@ -158,7 +163,8 @@ fn check_ports(ports: Vec<At<'_>>, found: &mut Vec<String>) {
         }
         let same = |other: &&At<'_>| number(other, "containerPort") == inside && other.get("protocol").text() == protocol;
         for other in ports[..index].iter().filter(same) {
-            let (other_address, other_host) = (other.get("hostIP").text(), number(other, "hostPort"));
+            let other_address = other.get("hostIP").text();
+            let other_host = number(other, "hostPort");
             let what = if address == other_address && host == other_host {
                 "duplicate"
             } else if host == 0 || other_host == 0 {

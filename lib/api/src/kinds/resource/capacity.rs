@@ -20,7 +20,8 @@ fn amount(at: &At<'_>) -> Quantity {
 
 /// Validates a capacity's request policy. `is_shared` is the device's `allowMultipleAllocations`.
 pub(super) fn check(capacity: &At<'_>, is_shared: bool, errors: &mut Errors) {
-    let (policy, whole) = (capacity.get("requestPolicy"), capacity.get("value"));
+    let policy = capacity.get("requestPolicy");
+    let whole = capacity.get("value");
     if policy.is_absent() {
         return;
     }
@@ -112,7 +113,8 @@ mod tests {
     #[test]
     fn request_policy_must_be_consistent_and_within_capacity() {
         let error_of = |policy: Value| {
-            let (capacity, mut errors) = (json!({"value": "10Gi", "requestPolicy": policy}), Vec::new());
+            let capacity = json!({"value": "10Gi", "requestPolicy": policy});
+            let mut errors = Vec::new();
             check(&At::new(&capacity, "c"), true, &mut errors);
             errors.iter().map(ToString::to_string).collect::<Vec<_>>()
         };

@@ -62,7 +62,8 @@ pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
 fn check_request(request: &At<'_>, errors: &mut Errors) {
     const ONE: &str = "exactly one of `exactly` or `firstAvailable` is required";
     request.get("name").validate_with(names::dns_label, errors);
-    let (exactly, choices) = (request.get("exactly"), request.get("firstAvailable"));
+    let exactly = request.get("exactly");
+    let choices = request.get("firstAvailable");
     match (exactly.is_set(), !choices.is_empty()) {
         (false, false) => request.required(ONE, errors),
         (true, true) => request.quote(&Value::Null, format!("{ONE}, but multiple fields are set"), errors),
@@ -78,7 +79,8 @@ fn check_request(request: &At<'_>, errors: &mut Errors) {
 fn check_devices(request: &At<'_>, errors: &mut Errors) {
     request.get("deviceClassName").must_be_named(names::dns_subdomain, errors);
     check_selectors(&request.get("selectors"), errors);
-    let (mode, count) = (request.get("allocationMode"), request.get("count"));
+    let mode = request.get("allocationMode");
+    let count = request.get("count");
     match mode.text() {
         "All" if count.number().unwrap_or(0) != 0 => {
             count.invalid("must not be specified when allocationMode is 'All'", errors);

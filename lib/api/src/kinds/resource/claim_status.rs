@@ -45,7 +45,8 @@ pub(super) fn drop_deallocated_devices(new: &mut Value, old: &Value) {
         let results = At::root(claim).get("status.allocation.devices").items("results");
         results.map(|result| identity(&result).map(str::to_owned)).collect()
     };
-    let (kept, had) = (allocated(new), allocated(old));
+    let kept = allocated(new);
+    let had = allocated(old);
     let is_free = |device: &Value| {
         let device = identity(&At::root(device)).map(str::to_owned);
         had.contains(&device) && !kept.contains(&device)
@@ -62,7 +63,8 @@ pub(super) fn drop_deallocated_devices(new: &mut Value, old: &Value) {
 /// Validates a status update. An existing allocation can be cleared but not modified.
 pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     let status = At::root(new).get("status");
-    let (allocation, users) = (status.get("allocation"), status.get("reservedFor"));
+    let allocation = status.get("allocation");
+    let users = status.get("reservedFor");
     each_once(&users, USERS_MAX, "uid", errors, |user, errors| user.must_have(&["resource", "name", "uid"], errors));
     check_devices(&status.get("devices"), &allocation, errors);
     if !users.is_empty() && allocation.is_absent() {

@@ -46,7 +46,8 @@ pub static RESOURCE_CLAIM: Kind = Kind {
     },
     columns: &[NAME, column("State", "string", 0, "Status of the claim."), AGE],
     cells: |object, now| {
-        let (deleted, allocated) = (meta::is_deleting(object), !object["status"]["allocation"].is_null());
+        let deleted = meta::is_deleting(object);
+        let allocated = !object["status"]["allocation"].is_null();
         let reserved = object["status"]["reservedFor"].as_array().is_some_and(|list| !list.is_empty());
         let states = [
             ("deleted", deleted),

@@ -41,7 +41,8 @@ pub(super) fn check(object: &Value, errors: &mut Errors) {
         pool.get("generation").invalid("must be greater than or equal to zero", errors);
     }
     check_node_selection(&spec, errors);
-    let (devices, counters) = (spec.get("devices"), spec.get("sharedCounters"));
+    let devices = spec.get("devices");
+    let counters = spec.get("sharedCounters");
     if devices.is_set() && counters.is_set() {
         spec.quote(&json!(""), "only one of `sharedCounters` or `devices` is allowed", errors);
     }
@@ -107,7 +108,8 @@ fn check_node_selection(spec: &At<'_>, errors: &mut Errors) {
 
 fn check_device(device: &At<'_>, per_device: bool, errors: &mut Errors) {
     device.get("name").validate_with(names::dns_label, errors);
-    let (attributes, capacities) = (device.get("attributes"), device.get("capacity"));
+    let attributes = device.get("attributes");
+    let capacities = device.get("capacity");
     let count = attributes.len() + capacities.len();
     if count > ATTRIBUTES_MAX {
         let detail = format!("the total number of attributes and capacities must not exceed {ATTRIBUTES_MAX}");

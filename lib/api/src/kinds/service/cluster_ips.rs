@@ -35,7 +35,8 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
         return;
     }
     let spec = At::root(service).get("spec");
-    let (single, list) = (spec.get("clusterIP"), spec.get("clusterIPs"));
+    let single = spec.get("clusterIP");
+    let list = spec.get("clusterIPs");
     match (single.text(), list.each().next()) {
         ("", Some(_)) => list.invalid("must be empty when `clusterIP` is not specified", errors),
         ("", None) => {}
@@ -85,8 +86,10 @@ pub(super) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     if [new, old].iter().any(|service| text(service, "/spec/type") == "ExternalName") {
         return;
     }
-    let (headless, was_headless) = (is_headless(new), is_headless(old));
-    let (new, old) = (At::root(new).get("spec"), At::root(old).get("spec"));
+    let headless = is_headless(new);
+    let was_headless = is_headless(old);
+    let new = At::root(new).get("spec");
+    let old = At::root(old).get("spec");
     if !headless || !was_headless {
         check_addresses(&new, &old, errors);
     }
@@ -96,7 +99,8 @@ pub(super) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 fn check_addresses(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (list, before) = (new.get("clusterIPs"), old.get("clusterIPs"));
+    let list = new.get("clusterIPs");
+    let before = old.get("clusterIPs");
     let at = |index: usize| At::new(list.value, format!("{}[{index}]", list.path));
     let differs = |index: &usize| list.value[*index] != before.value[*index];
     if list.len() == before.len() {
@@ -112,7 +116,8 @@ fn check_addresses(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_families(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (list, before) = (new.get("ipFamilies"), old.get("ipFamilies"));
+    let list = new.get("ipFamilies");
+    let before = old.get("ipFamilies");
     let first = format!("{}[0]", list.path);
     if list.len() == before.len() {
         if list.value != before.value {

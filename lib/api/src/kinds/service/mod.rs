@@ -119,7 +119,8 @@ impl Strategy for ServiceStrategy {
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Vec::new();
         cluster_ips::check_update(new, old, &mut errors);
-        let (class, before) = (At::root(new).get("spec.loadBalancerClass"), At::root(old).get("spec.loadBalancerClass"));
+        let class = At::root(new).get("spec.loadBalancerClass");
+        let before = At::root(old).get("spec.loadBalancerClass");
         if [new, old].iter().all(|service| text(service, "/spec/type") == "LoadBalancer") && class.value != before.value {
             class.invalid("may not change once set", &mut errors);
         }
@@ -213,7 +214,8 @@ fn needs_health_check(service: &Value) -> bool {
 
 /// Clears the fields that apply only to the old Service type, unless the client explicitly changed them.
 fn drop_type_dependent_fields(new: &mut Value, old: &Value) {
-    let (before, after) = (text(old, "/spec/type").to_owned(), text(new, "/spec/type").to_owned());
+    let before = text(old, "/spec/type").to_owned();
+    let after = text(new, "/spec/type").to_owned();
     let needs_address = |kind: &str| matches!(kind, "ClusterIP" | "NodePort" | "LoadBalancer");
     let mut gone: Vec<&str> = Vec::new();
     if needs_address(&before) && !needs_address(&after) {
@@ -283,7 +285,8 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
     }
     spec.get("trafficDistribution").one_of(&["PreferClose", "PreferSameZone", "PreferSameNode"], errors);
     for port in spec.items("ports") {
-        let (node, target) = (port.get("nodePort"), port.get("targetPort"));
+        let node = port.get("nodePort");
+        let target = port.get("targetPort");
         if node.number().is_some_and(|number| number != 0) && kind == "ClusterIP" {
             node.forbidden("may not be used when `type` is 'ClusterIP'", errors);
         }

@@ -43,7 +43,8 @@ pub(super) fn keep(new: &mut Value, old: &Value) {
 /// ports.
 pub(super) fn release_node_ports(new: &mut Value, old: &Value) {
     let numbers = |service: &Value| items(service, "/spec/ports").map(node_port).filter(|port| *port != 0).collect();
-    let (requested, had): (BTreeSet<u64>, BTreeSet<u64>) = (numbers(new), numbers(old));
+    let requested: BTreeSet<u64> = numbers(new);
+    let had: BTreeSet<u64> = numbers(old);
     if uses_node_ports(old) && !uses_node_ports(new) && requested.is_subset(&had) {
         items_mut(new, "/spec/ports").filter_map(Value::as_object_mut).for_each(|port| drop(port.remove("nodePort")));
     }
@@ -51,7 +52,9 @@ pub(super) fn release_node_ports(new: &mut Value, old: &Value) {
 
 /// Validates each port and rejects duplicate names, ports and node ports.
 pub(super) fn check(ports: &[&Value], errors: &mut Errors) {
-    let (mut seen_names, mut seen_ports, mut seen_node_ports) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut seen_names = BTreeSet::new();
+    let mut seen_ports = BTreeSet::new();
+    let mut seen_node_ports = BTreeSet::new();
     for (index, port) in ports.iter().enumerate() {
         let path = format!("spec.ports[{index}]");
         let port_name = text(port, "/name");

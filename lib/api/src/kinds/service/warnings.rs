@@ -15,7 +15,8 @@ pub(super) const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
 /// Returns a Service's warnings, in the same order as Kubernetes.
 pub(super) fn of(service: &Value) -> Vec<String> {
     let spec = At::root(service).get("spec");
-    let (by_name, none) = (text(service, "/spec/type") == "ExternalName", is_headless(service));
+    let by_name = text(service, "/spec/type") == "ExternalName";
+    let none = is_headless(service);
     let has = |field: &str| !spec.get(field).is_empty();
     let cases = [
         (

@@ -21,7 +21,8 @@ pub static CSI_NODE: Kind = Kind {
     validate: |object, errors| {
         let mut seen = BTreeSet::new();
         for driver in At::root(object).items("spec.drivers") {
-            let (name, id) = (driver.get("name"), driver.get("nodeID"));
+            let name = driver.get("name");
+            let id = driver.get("nodeID");
             // Driver names may contain uppercase letters.
             name.must_be_named(|name| names::dns_subdomain(&name.to_lowercase()), errors);
             if name.len() > DRIVER_NAME_MAX {

@@ -76,7 +76,8 @@ fn check_topologies(terms: &At<'_>, errors: &mut Errors) {
     for term in terms.each() {
         let mut keys = BTreeMap::new();
         for expression in term.items("matchLabelExpressions") {
-            let (key, values) = (expression.get("key"), expression.get("values"));
+            let key = expression.get("key");
+            let values = expression.get("values");
             if values.is_empty() {
                 values.required("", errors);
             }

@@ -25,7 +25,8 @@ pub static VOLUME_ATTACHMENT: Kind = Kind {
         sources::check_driver(&spec.get("attacher"), errors);
         spec.get("nodeName").validate_with(names::dns_subdomain, errors);
         let source = spec.get("source");
-        let (volume, inline) = (source.get("persistentVolumeName"), source.get("inlineVolumeSpec"));
+        let volume = source.get("persistentVolumeName");
+        let inline = source.get("inlineVolumeSpec");
         match (volume.is_set(), inline.is_set()) {
             (false, false) => {
                 source.required("must specify exactly one of inlineVolumeSpec and persistentVolumeName", errors);
@@ -82,7 +83,8 @@ fn check_inline(volume: &At<'_>, errors: &mut Errors) {
     }
     volume.must_have(&["accessModes"], errors);
     claim::check_access_modes(&volume.get("accessModes"), errors);
-    let (policy, mode) = (volume.get("persistentVolumeReclaimPolicy"), volume.get("volumeMode"));
+    let policy = volume.get("persistentVolumeReclaimPolicy");
+    let mode = volume.get("volumeMode");
     if !matches!(policy.text(), "" | "Retain") {
         policy.forbidden(format!("may only be Retain {DETAIL}"), errors);
     }
@@ -98,7 +100,8 @@ fn check_status(status: &At<'_>, errors: &mut Errors) {
         errors.push(FieldError::too_long(&metadata.path, METADATA_BYTES_MAX));
     }
     for error in ["attachError", "detachError"].map(|field| status.get(field)) {
-        let (message, code) = (error.get("message"), error.get("errorCode"));
+        let message = error.get("message");
+        let code = error.get("errorCode");
         if message.len() > MESSAGE_BYTES_MAX {
             // Kubernetes reports the metadata limit here instead of the message limit.
             errors.push(FieldError::too_long(&message.path, METADATA_BYTES_MAX));

@@ -57,7 +57,8 @@ fn check_source(source: &At<'_>, errors: &mut Errors) {
         return;
     }
     source.must_have(&["name", "kind"], errors);
-    let (group, kind) = (source.get("apiGroup"), source.get("kind"));
+    let group = source.get("apiGroup");
+    let kind = source.get("kind");
     if group.text().is_empty() && kind.text() != "PersistentVolumeClaim" {
         kind.shown_at(&source.path).invalid("must be 'PersistentVolumeClaim' when referencing the default apiGroup", errors);
     }

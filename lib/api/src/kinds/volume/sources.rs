@@ -136,7 +136,8 @@ fn check_secret(secret: &At<'_>, lasting: bool, errors: &mut Errors) {
 }
 
 fn check_flocker(source: &At<'_>, errors: &mut Errors) {
-    let (name, uuid) = (source.get("datasetName"), source.get("datasetUUID"));
+    let name = source.get("datasetName");
+    let uuid = source.get("datasetUUID");
     match (name.is_empty(), uuid.is_empty()) {
         (true, true) => source.required("one of datasetName and datasetUUID is required", errors),
         (false, false) => {
@@ -152,7 +153,8 @@ fn check_flocker(source: &At<'_>, errors: &mut Errors) {
 fn check_quobyte(source: &At<'_>, errors: &mut Errors) {
     const PAIRS: &str = "must be a host:port pair or multiple pairs separated by commas";
     const TENANT_BYTES_MAX: usize = 64;
-    let (registry, tenant) = (source.get("registry"), source.get("tenant"));
+    let registry = source.get("registry");
+    let tenant = source.get("tenant");
     if registry.is_empty() {
         registry.required(PAIRS, errors);
     } else if tenant.len() > TENANT_BYTES_MAX {
@@ -168,7 +170,8 @@ fn check_quobyte(source: &At<'_>, errors: &mut Errors) {
 
 fn check_iscsi(source: &At<'_>, lasting: bool, errors: &mut Errors) {
     source.must_have(&["targetPortal"], errors);
-    let (name, initiator) = (source.get("iqn"), source.get("initiatorName"));
+    let name = source.get("iqn");
+    let initiator = source.get("initiatorName");
     if name.must_be_set(errors) {
         check_iscsi_name(&name, lasting, errors);
     }
@@ -205,7 +208,9 @@ fn check_iscsi_name(name: &At<'_>, lasting: bool, errors: &mut Errors) {
 }
 
 fn check_fibre_channel(source: &At<'_>, errors: &mut Errors) {
-    let (targets, ids, unit) = (source.get("targetWWNs"), source.get("wwids"), source.get("lun"));
+    let targets = source.get("targetWWNs");
+    let ids = source.get("wwids");
+    let unit = source.get("lun");
     match (targets.is_empty(), ids.is_empty()) {
         (true, true) => targets.required("must specify either targetWWNs or wwids, but not both", errors),
         (false, false) => targets.invalid("targetWWNs and wwids can not be specified simultaneously", errors),
@@ -231,7 +236,8 @@ fn check_flex(source: &At<'_>, errors: &mut Errors) {
 
 fn check_azure_disk(source: &At<'_>, errors: &mut Errors) {
     source.must_have(&["diskName", "diskURI"], errors);
-    let (kind, address) = (source.get("kind"), source.get("diskURI"));
+    let kind = source.get("kind");
+    let address = source.get("diskURI");
     source.get("cachingMode").one_of(AZURE_CACHING, errors);
     kind.one_of(AZURE_KINDS, errors);
     let (begins, form) = if kind.text() == "Managed" { ("/subscriptions/", AZURE_MANAGED) } else { ("https://", AZURE_BLOB) };

@@ -25,12 +25,14 @@ pub(super) fn merge_ordered_lists(
             other => return Err(not_a_list(&other.unwrap_or_default())),
         };
         let name = directive.strip_prefix(SET_ELEMENT_ORDER).and_then(|rest| rest.strip_prefix('/')).ok_or_else(malformed)?;
-        let (server, changes) = (take_list(original, name)?, take_list(patch, name)?);
+        let server = take_list(original, name)?;
+        let changes = take_list(patch, name)?;
         let member = schema.member(name)?;
         let key = member.merge_key();
         check_order(changes.as_deref().unwrap_or_default(), &order, key)?;
         let items = server.as_deref().unwrap_or_default();
-        let (types, server_positions) = (same_type(items, changes.as_deref().unwrap_or_default()), positions(items, key));
+        let types = same_type(items, changes.as_deref().unwrap_or_default());
+        let server_positions = positions(items, key);
         let merged = match (server, changes) {
             (None, None) => continue,
             (Some(server), None) => server,
@@ -59,7 +61,8 @@ pub(super) fn merge_list(server: Vec<Value>, patch: Vec<Value>, member: Member, 
         return Ok(server);
     }
     if !same_type(&server, &patch)? {
-        let (order, server_positions) = (positions(&patch, ""), positions(&server, ""));
+        let order = positions(&patch, "");
+        let server_positions = positions(&server, "");
         return arrange(distinct(server.into_iter().chain(patch).collect()), order, server_positions, "");
     }
     let key = member.merge_key();
@@ -67,7 +70,8 @@ pub(super) fn merge_list(server: Vec<Value>, patch: Vec<Value>, member: Member, 
         return Err(MergeError::Other("cannot merge lists without merge key for struct".to_owned()));
     }
     let (server, patch) = apply_directives(server, patch, key)?;
-    let (order, server_positions) = (positions(&patch, key), positions(&server, key));
+    let order = positions(&patch, key);
+    let server_positions = positions(&server, key);
     arrange(merge_items(server, patch, key, member.items(), work)?, order, server_positions, key)
 }
 
@@ -82,7 +86,8 @@ pub(super) fn delete_from(server: Vec<Value>, deleted: &[Value]) -> Merged<Vec<V
 
 /// Applies the items with a `$patch` directive. Returns the updated server list and the remaining patch items.
 fn apply_directives(mut server: Vec<Value>, patch: Vec<Value>, key: &str) -> Merged<(Vec<Value>, Vec<Value>)> {
-    let (mut plain, mut deleted) = (Vec::with_capacity(patch.len()), HashSet::new());
+    let mut plain = Vec::with_capacity(patch.len());
+    let mut deleted = HashSet::new();
     let mut replace = false;
     for item in patch {
         let members = members(&item)?;
@@ -129,13 +134,15 @@ fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Sch
 /// order. An error in the merged items precedes those of `order` and `server`.
 fn arrange(merged: Vec<Value>, order: Merged<Positions>, server: Merged<Positions>, key: &str) -> Merged<Vec<Value>> {
     check_keys(&merged, key)?;
-    let (order, server) = (order?, server?);
+    let order = order?;
+    let server = server?;
     let place = |places: &Positions, item: &Value| places.get(identity(item, key)?).copied();
     let (mut named, mut others): (Vec<Value>, Vec<Value>) = merged.into_iter().partition(|item| place(&order, item).is_some());
     named.sort_by_cached_key(|item| place(&order, item));
     others.sort_by_cached_key(|item| place(&server, item));
     let mut result = Vec::with_capacity(named.len() + others.len());
-    let (mut named, mut others) = (named.into_iter().peekable(), others.into_iter().peekable());
+    let mut named = named.into_iter().peekable();
+    let mut others = others.into_iter().peekable();
     loop {
         let other_first = match (others.peek(), named.peek()) {
             (None, None) => return Ok(result),

@@ -115,7 +115,8 @@ fn definition(number: usize) -> Value {
     };
     let spec = json!({"type": "object", "properties": (0..50).map(field).collect::<Map<_, _>>()});
     let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec, "status": {"type": "object"}}}});
-    let (plural, group) = (format!("things{number}"), group(number));
+    let plural = format!("things{number}");
+    let group = group(number);
     json!({"metadata": {"name": format!("{plural}.{group}")}, "spec": {
         "group": group,
         "scope": "Namespaced",

@@ -29,13 +29,16 @@ pub fn get(run: &Run, name: String) -> Request {
 
 /// Builds a `Watch` request for the objects that match a label selector.
 pub fn watch(run: &Run, selector: &str) -> Request {
-    let (label_selector, encoding) = (selector.to_owned(), encoding(run).into());
+    let label_selector = selector.to_owned();
+    let encoding = encoding(run).into();
     call("Watch", &WatchRequest { resource: resource(run), label_selector, encoding, ..Default::default() })
 }
 
 fn resource(run: &Run) -> Option<Resource> {
     let key = run.subject.key();
-    let (group, version, resource) = (key.group.to_owned(), key.version.to_owned(), key.plural.to_owned());
+    let group = key.group.to_owned();
+    let version = key.version.to_owned();
+    let resource = key.plural.to_owned();
     Some(Resource { group, version, resource, namespace: run.namespace.clone(), ..Default::default() })
 }
 

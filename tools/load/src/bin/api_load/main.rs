@@ -59,14 +59,16 @@ async fn main() -> Result<()> {
         works.any(|work| known.contains(&work)) || of_crowd(word).is_some()
     };
     if let Some(unknown) = wanted.iter().find(|word| !is_known(word)) {
-        let (works, crowd) = (WORKLOADS.join(", "), crowd::WORKLOADS.join(", "));
+        let works = WORKLOADS.join(", ");
+        let crowd = crowd::WORKLOADS.join(", ");
         anyhow::bail!(
             "unknown workload {unknown}; expected {works} (optional prefix pod- or custom-; create, get and watch also \
              after grpc-), or crowd- with {crowd}"
         );
     }
     let config = configuration(kubeconfig)?;
-    let (clients, duration) = (clients.parse().context("CLIENTS")?, Duration::from_secs(seconds.parse().context("SECONDS")?));
+    let clients = clients.parse().context("CLIENTS")?;
+    let duration = Duration::from_secs(seconds.parse().context("SECONDS")?);
     let admin = Client::https(config.clone(), "load")?;
     for work in wanted.iter().filter_map(|word| of_crowd(word)) {
         crowd::gather(&admin).await?;
@@ -125,7 +127,8 @@ async fn prepare(run: &Run, admin: &Client) -> Result<()> {
 async fn clean_up(run: &Run, admin: &Client) -> Result<()> {
     admin.delete(NAMESPACES, "", &run.namespace, &DeleteOptions::default()).await?;
     let path = format!("{}?limit=1", run.subject.key().path(&run.namespace, ""));
-    let (mut left, mut since) = (u64::MAX, Instant::now());
+    let mut left = u64::MAX;
+    let mut since = Instant::now();
     loop {
         let answer = admin.request(Method::GET, path.clone(), "", Bytes::new()).await?;
         let list: Value = serde_json::from_slice(&answer)?;

@@ -56,7 +56,8 @@ impl Subject {
 
     /// Builds a template with the label `load=<label>`, which lists and watches select.
     pub fn template(self, label: &str) -> Result<Template> {
-        let (key, sent) = (self.key(), format!("{SENT}{TIME}"));
+        let key = self.key();
+        let sent = format!("{SENT}{TIME}");
         let mut object =
             json!({"apiVersion": key.api_version(), "kind": key.kind, "metadata": {"name": NAME, "labels": {"load": label}}});
         match self {

@@ -118,8 +118,11 @@ impl Run {
     }
 
     fn apply(&self, worker: usize, number: usize) -> Request {
-        let (key, name) = (self.subject.key(), name_of_some(worker, number));
-        let (version, kind, annotations) = (key.api_version(), key.kind, format!(r#"{{"applied":"{worker}-{number}"}}"#));
+        let key = self.subject.key();
+        let name = name_of_some(worker, number);
+        let version = key.api_version();
+        let kind = key.kind;
+        let annotations = format!(r#"{{"applied":"{worker}-{number}"}}"#);
         let body =
             format!(r#"{{"apiVersion":"{version}","kind":"{kind}","metadata":{{"name":"{name}","annotations":{annotations}}}}}"#);
         let path = self.path(&name) + "?fieldManager=load&force=true";
@@ -128,7 +131,8 @@ impl Run {
 
     /// Creates [`OBJECTS`] labelled objects sequentially.
     async fn create_in_sequence(&self, label: &str) -> Result<()> {
-        let (mut connection, template) = (Connection::open(&self.config).await?, self.subject.template(label)?);
+        let mut connection = Connection::open(&self.config).await?;
+        let template = self.subject.template(label)?;
         for number in 0..OBJECTS {
             connection.ask(&self.creation(&template, &subject::name(label, 0, number))).await.context("create an object")?;
         }
@@ -151,11 +155,13 @@ impl Run {
         for _ in 0..self.clients {
             connections.push(Connection::open(&self.config).await?);
         }
-        let (cpu, began) = (ServerCpu::sample()?, Instant::now());
+        let cpu = ServerCpu::sample()?;
+        let began = Instant::now();
         let until = began + self.duration;
         let mut workers = Vec::new();
         for (worker, mut connection) in connections.into_iter().enumerate() {
-            let (run, request) = (Arc::clone(self), Arc::clone(&request));
+            let run = Arc::clone(self);
+            let request = Arc::clone(&request);
             workers.push(tokio::spawn(async move {
                 let mut times = Vec::new();
                 while Instant::now() < until {
@@ -196,7 +202,8 @@ impl Run {
         }
         let all_begun = begun.acquire_many(WATCHERS as u32);
         drop(tokio::time::timeout(WATCH_DEADLINE, all_begun).await.context("timed out starting the watches")??);
-        let (cpu, epoch) = (ServerCpu::sample()?, Instant::now());
+        let cpu = ServerCpu::sample()?;
+        let epoch = Instant::now();
         self.create_in_sequence("watched").await?;
         let mut times = Vec::new();
         for watcher in watchers {

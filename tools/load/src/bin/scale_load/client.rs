@@ -220,7 +220,8 @@ impl Client {
     /// Sends a request until it succeeds or fails permanently. Creating an existing object and deleting a missing one succeed
     /// with an empty body, because an earlier attempt may have been applied.
     pub async fn retry(&self, call: &Call, deadline: Duration) -> Result<Vec<u8>> {
-        let (began, mut backoff) = (Instant::now(), Backoff::new(100, 2000));
+        let began = Instant::now();
+        let mut backoff = Backoff::new(100, 2000);
         loop {
             let error = match (self.send(call).await, call.verb) {
                 (Ok(body), _) => return Ok(body),

@@ -22,7 +22,8 @@ const RESOURCE: &str = "certificatesigningrequests";
 
 /// Returns the identity `system:node:NODE`, with a new key.
 pub async fn issue(admin: &Client, run: &str, node: &str, deadline: Duration) -> Result<Arc<dyn ResolvesClientCert>> {
-    let (key, mut parameters) = (KeyPair::generate()?, CertificateParams::default());
+    let key = KeyPair::generate()?;
+    let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
     parameters.distinguished_name.push(DnType::OrganizationName, "system:nodes");
     parameters.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
@@ -43,7 +44,8 @@ pub async fn issue(admin: &Client, run: &str, node: &str, deadline: Duration) ->
     let approve = Call::new(Verb::Patch, "certificatesigningrequests/approval", format!("{path}/approval")).body(&approval);
     admin.retry(&approve, deadline).await?;
 
-    let (began, mut backoff) = (Instant::now(), Backoff::new(20, 1000));
+    let began = Instant::now();
+    let mut backoff = Backoff::new(20, 1000);
     let certificate = loop {
         backoff.wait().await;
         let object: Value = serde_json::from_slice(&admin.retry(&Call::new(Verb::Get, RESOURCE, &path), deadline).await?)?;

@@ -44,7 +44,8 @@ async fn main() -> Result<()> {
     tokio::spawn(measure_scheduling_delay(Arc::clone(&workload.stats)));
 
     let mut phases = Vec::new();
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let outcome = tokio::select! {
         outcome = run(&workload, &processes, &mut phases) => outcome,
         _ = interrupt.recv() => Err(anyhow!("interrupted")),
@@ -73,7 +74,8 @@ async fn main() -> Result<()> {
 /// Runs the phases in order and prints progress lines. Appends each phase's result to `phases`, even if the phase fails.
 async fn run(workload: &Workload<'_>, processes: &Processes, phases: &mut Vec<Phase>) -> Result<()> {
     for step in workload.steps() {
-        let (began, before) = (Instant::now(), processes.begin());
+        let began = Instant::now();
+        let before = processes.begin();
         let mut running = Box::pin(workload.run(step));
         let mut ticks = tokio::time::interval(Duration::from_secs(1));
         let mut seconds = 0_u32;

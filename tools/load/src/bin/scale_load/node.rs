@@ -264,7 +264,8 @@ impl Node {
             status["conditions"] = simulated::conditions(&since, &now());
             let patch = json!({"status": status});
             let call = Call::new(Verb::Patch, "nodes/status", format!("{NODES}/{}/status", self.name)).body(&patch);
-            let (call, mut backoff) = (Call { timeout: HEARTBEAT_TIMEOUT, ..call }, Backoff::new(1000, 10_000));
+            let call = Call { timeout: HEARTBEAT_TIMEOUT, ..call };
+            let mut backoff = Backoff::new(1000, 10_000);
             while self.client.send(&call).await.is_err() {
                 backoff.wait().await;
             }

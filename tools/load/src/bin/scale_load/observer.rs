@@ -141,7 +141,8 @@ impl State {
     /// Returns the pod's startup latency when it is first seen ready.
     fn update_pod(&mut self, object: PodObject, now: Timestamp) -> Option<Duration> {
         let PodObject { metadata, status } = object;
-        let (app, is_terminating) = (self.app_of(&metadata)?, metadata.deletion_timestamp.is_some());
+        let app = self.app_of(&metadata)?;
+        let is_terminating = metadata.deletion_timestamp.is_some();
         let previous = self.take_pod(&metadata.uid);
         let is_lost = is_terminating && self.apps[app].is_settled && previous.as_ref().is_some_and(|pod| pod.is_ready);
         if is_lost || status.is_true("DisruptionTarget") {
@@ -151,7 +152,8 @@ impl State {
         // truncated to seconds. The cap applies only if the watch lags.
         let latest = metadata.creation_timestamp.checked_add(Duration::from_secs(1)).unwrap_or(now);
         let mut created = previous.map_or(Some(now.min(latest)), |pod| pod.created);
-        let (is_ready, revision) = (status.is_true("Ready") && !is_terminating, usize::from(metadata.labels.revision == "2"));
+        let is_ready = status.is_true("Ready") && !is_terminating;
+        let revision = usize::from(metadata.labels.revision == "2");
         let startup = created.take_if(|_| is_ready).map(|created| now.duration_since(created).unsigned_abs());
         self.apps[app].pods += 1;
         self.apps[app].ready[revision] += u32::from(is_ready);
@@ -178,7 +180,8 @@ impl State {
         self.delete_slice(&object.metadata.uid);
         let all = object.endpoints.unwrap_or_default();
         let ready_endpoints = all.iter().filter(|endpoint| endpoint.conditions.ready != Some(false)).count() as u32;
-        let (counts, endpoints) = (&mut self.apps[app], all.len() as u32);
+        let counts = &mut self.apps[app];
+        let endpoints = all.len() as u32;
         counts.slices += 1;
         counts.endpoints += endpoints;
         counts.ready_endpoints += ready_endpoints;

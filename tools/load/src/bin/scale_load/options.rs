@@ -103,16 +103,19 @@ impl Options {
 
     /// Rejects sizes that cannot converge.
     pub fn validate(&self) -> Result<()> {
-        let (pods, capacity) = (self.pods(), self.nodes * PODS_PER_NODE_MAX);
+        let pods = self.pods();
+        let capacity = self.nodes * PODS_PER_NODE_MAX;
         ensure!(pods <= capacity, "--pods {pods} exceeds the capacity of {} nodes, which is {capacity}", self.nodes);
-        let (services, deployments) = (self.services(), self.deployments());
+        let services = self.services();
+        let deployments = self.deployments();
         ensure!(services <= deployments, "--services {services} exceeds the number of Deployments, which is {deployments}");
         Ok(())
     }
 
     /// The workload's Deployments. The Services are spread evenly over them, and the last Deployment gets the remaining pods.
     pub fn apps(&self) -> Vec<App> {
-        let (services, deployments) = (u64::from(self.services()), u64::from(self.deployments()));
+        let services = u64::from(self.services());
+        let deployments = u64::from(self.deployments());
         let app = |index: u32| App {
             index: index as usize,
             namespace: index / DEPLOYMENTS_PER_NAMESPACE,

@@ -125,7 +125,8 @@ impl Pods {
 
     /// Sends the requests that take a pod to the stage `next`.
     async fn advance(&self, uid: &str, pod: &Pod, next: Stage) -> Result<(), Error> {
-        let (client, namespace) = (&self.node.client, format!("/api/v1/namespaces/{}", pod.namespace));
+        let client = &self.node.client;
+        let namespace = format!("/api/v1/namespaces/{}", pod.namespace);
         let path = format!("{namespace}/pods/{}", pod.name);
         if next == Stage::Running {
             let request = json!({
@@ -233,7 +234,8 @@ impl Handler for Pods {
 
     fn update(&self, object: PodObject) {
         let Metadata { name, namespace, uid, deletion_timestamp } = object.metadata;
-        let (mut state, is_terminating) = (self.state.lock(), deletion_timestamp.is_some());
+        let mut state = self.state.lock();
+        let is_terminating = deletion_timestamp.is_some();
         match state.pods.get_mut(&uid) {
             Some(pod) if pod.is_terminating == is_terminating => return,
             Some(pod) => pod.is_terminating = is_terminating,

@@ -33,7 +33,8 @@ pub async fn cluster_info(client: Arc<Client>) {
 }
 
 pub async fn revocations(client: Arc<Client>) {
-    let (mut known, mut backoff) = (Revocations::default(), Backoff::new(100, 1000));
+    let mut known = Revocations::default();
+    let mut backoff = Backoff::new(100, 1000);
     loop {
         let call = Call::new(Verb::Watch, "kontiki/revocations", format!("{}?known={}", revocation::PATH, known.digest()));
         match client.send(&call).await {

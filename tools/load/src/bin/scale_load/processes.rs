@@ -59,7 +59,8 @@ impl Processes {
 /// CPU seconds and resident KiB, or `None` if the process has exited.
 fn read(pid: u32) -> Option<(f64, u64)> {
     let file = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
-    let (stat, status) = (file("stat")?, file("status")?);
+    let stat = file("stat")?;
+    let status = file("status")?;
     // utime and stime. The command name before them may contain spaces.
     let ticks: f64 = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2).flat_map(str::parse::<f64>).sum();
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.split_whitespace().next()?.parse().ok()?;

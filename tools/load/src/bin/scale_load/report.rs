@@ -137,7 +137,8 @@ fn latency(requests: &BTreeMap<(&str, Verb), Requests>) -> String {
 }
 
 fn results(summary: &Summary, phases: &[Phase], requests: &BTreeMap<(&str, Verb), Requests>) -> String {
-    let (mut startup, mut delay) = (Histogram::default(), Histogram::default());
+    let mut startup = Histogram::default();
+    let mut delay = Histogram::default();
     for phase in phases {
         startup.merge(&phase.stats.pod_startup);
         delay.merge(&phase.stats.scheduling_delay);

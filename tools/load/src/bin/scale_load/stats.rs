@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn quantiles_are_upper_bounds_within_two_percent() {
-        let (mut all, mut upper) = (Histogram::default(), Histogram::default());
+        let mut all = Histogram::default();
+        let mut upper = Histogram::default();
         assert_eq!(all.quantile(0.5), None);
         (1..=500).for_each(|milliseconds| all.record(Duration::from_millis(milliseconds)));
         (501..=1000).for_each(|milliseconds| upper.record(Duration::from_millis(milliseconds)));

@@ -105,7 +105,8 @@ impl Watch {
     }
 
     async fn run<D: Decoder>(self, decoder: D) {
-        let (mut backoff, mut is_listed) = (self.backoff(), false);
+        let mut backoff = self.backoff();
+        let mut is_listed = false;
         loop {
             if !is_listed {
                 let listed = Box::pin(decoder.list(&self.client, self.list_call())).await;
@@ -143,7 +144,8 @@ impl Watch {
     }
 
     async fn watch<D: Decoder>(&self, decoder: &D) -> Result<(), Error> {
-        let (version, seconds) = (self.version.load(Ordering::Relaxed), rand::random_range(300..600));
+        let version = self.version.load(Ordering::Relaxed);
+        let seconds = rand::random_range(300..600);
         let path = format!("{}watch=true&allowWatchBookmarks=true&resourceVersion={version}&timeoutSeconds={seconds}", self.path);
         let mut body = self.client.open(&Call::new(Verb::Watch, self.resource, path)).await?;
         let reading = async {
@@ -163,7 +165,8 @@ impl Watch {
     fn on_event<D: Decoder>(&self, decoder: &D, line: &[u8]) -> Result<(), Error> {
         if line.starts_with(br#"{"type":"ERROR""#) {
             let event: serde_json::Value = serde_json::from_slice(line).unwrap_or_default();
-            let (code, message) = (event["object"]["code"].as_u64().unwrap_or(500), event["object"]["message"].as_str());
+            let code = event["object"]["code"].as_u64().unwrap_or(500);
+            let message = event["object"]["message"].as_str();
             return Err(Error::Status(code as u16, message.unwrap_or("ERROR event").to_owned()));
         }
         if !line.starts_with(br#"{"type":"BOOKMARK""#) {
@@ -209,7 +212,8 @@ impl<H: Handler> Decoder for Parsing<H> {
     const LINE_BYTES: usize = 4 << 20;
 
     async fn list(&self, client: &Client, mut call: Call) -> Result<u64, Error> {
-        let (first, mut objects) = (call.path.clone(), Vec::new());
+        let first = call.path.clone();
+        let mut objects = Vec::new();
         loop {
             let body = client.send(&call).await?;
             let parsed = parse::<Page<H::Object>>(&body).and_then(|page| Ok((page, resource_version(&body)?)));
@@ -263,7 +267,8 @@ struct Lines {
 impl Lines {
     /// Calls `on_line` with at least the first `limit` bytes of each completed line. Returns the number of completed lines.
     fn feed(&mut self, chunk: &[u8], limit: usize, mut on_line: impl FnMut(&[u8]) -> Result<(), Error>) -> Result<u64, Error> {
-        let (mut start, mut count) = (0, 0);
+        let mut start = 0;
+        let mut count = 0;
         for end in memchr::memchr_iter(b'\n', chunk) {
             if self.partial.is_empty() {
                 on_line(&chunk[start..end])?;
@@ -290,7 +295,9 @@ mod tests {
         };
         let stream = [7, 80, 900].map(event).concat();
         for size in 1..=stream.len() {
-            let (mut lines, mut versions, mut count) = (Lines::default(), Vec::new(), 0);
+            let mut lines = Lines::default();
+            let mut versions = Vec::new();
+            let mut count = 0;
             for chunk in stream.as_bytes().chunks(size) {
                 count += lines.feed(chunk, 80, |line| resource_version(line).map(|version| versions.push(version))).unwrap();
                 assert!(lines.partial.len() <= 80);

@@ -73,13 +73,15 @@ pub struct Workload<'a> {
 impl<'a> Workload<'a> {
     /// Checks that the cluster responds, and starts the observer on a connection of its own.
     pub async fn connect(options: &'a Options) -> Result<Self> {
-        let (config, stats) = (Config::load(Some(&options.kubeconfig), None)?, SharedStats::default());
+        let config = Config::load(Some(&options.kubeconfig), None)?;
+        let stats = SharedStats::default();
         let cluster = Cluster::new(&config, &options.servers, Arc::clone(&stats))?;
         let admin = Client::admin(&cluster, &config)?;
         let version = admin.retry(&Call::new(Verb::Get, "version", "/version"), SHORT_DEADLINE).await?;
         let version: Value = serde_json::from_slice(&version).context("decode /version")?;
         stats.lock().requests.clear();
-        let (run, apps) = (format!("scale-{:04x}", rand::random::<u16>()), options.apps());
+        let run = format!("scale-{:04x}", rand::random::<u16>());
+        let apps = options.apps();
         let (observer, watches) = Observer::start(&Arc::new(Client::admin(&cluster, &config)?), &run, apps.len());
         Ok(Self {
             stats,
@@ -137,7 +139,8 @@ impl<'a> Workload<'a> {
     }
 
     async fn register(&self) -> Result<()> {
-        let (began, run) = (Instant::now(), self.run.as_str());
+        let began = Instant::now();
+        let run = self.run.as_str();
         self.send(Call::new(Verb::Post, "clusterrolebindings", BINDINGS).body(&manifests::proxy_binding(run))).await?;
         for number in 0..self.options.namespaces() {
             self.send(Call::new(Verb::Post, "namespaces", NAMESPACES).body(&manifests::namespace(run, number))).await?;
@@ -160,7 +163,8 @@ impl<'a> Workload<'a> {
 
     /// Takes every Deployment to `goal`, a few at a time, and waits until the nodes have received the resulting endpoints.
     async fn converge(&self, goal: Goal) -> Result<()> {
-        let (began, mut pods) = (tokio::time::Instant::now(), 0);
+        let began = tokio::time::Instant::now();
+        let mut pods = 0;
         let paced = stream::iter(&self.apps).then(|app| {
             let due = self.options.rate.map(|rate| began + Duration::from_secs(pods) / rate);
             pods += u64::from(app.replicas);
@@ -189,7 +193,8 @@ impl<'a> Workload<'a> {
 
     async fn change(&self, app: &App, goal: Goal) -> Result<()> {
         self.observer.state.lock().apps[app.index].is_settled = false;
-        let (namespace, name) = (namespace_name(&self.run, app.namespace), app_name(app));
+        let namespace = namespace_name(&self.run, app.namespace);
+        let name = app_name(app);
         let deployments = format!("/apis/apps/v1/namespaces/{namespace}/deployments");
         let services = format!("{NAMESPACES}/{namespace}/services");
         let (service, deployment) = match goal {

@@ -75,7 +75,8 @@ struct Changed {
 /// Opens a stream and creates one watch per prefix.
 async fn begin(target: &Target, number: usize, prefixes: &[String]) -> anyhow::Result<Wire> {
     let request = |prefix: &String| {
-        let (key, range_end) = (format!("{prefix}/").into(), format!("{prefix}0").into());
+        let key = format!("{prefix}/").into();
+        let range_end = format!("{prefix}0").into();
         let create = RequestUnion::CreateRequest(pb::WatchCreateRequest { key, range_end, ..Default::default() });
         pb::WatchRequest { request_union: Some(create) }
     };

@@ -44,7 +44,8 @@ pub struct Report {
 pub async fn run<A: Act>(plan: Plan, clients: Vec<A>) -> anyhow::Result<(Report, Vec<A>)> {
     let from = Instant::now() + plan.warm_up;
     let running: Vec<_> = clients.into_iter().map(|client| tokio::spawn(one(client, from, plan))).collect();
-    let (mut all, mut clients) = (Report::default(), Vec::new());
+    let mut all = Report::default();
+    let mut clients = Vec::new();
     for client in running {
         let (report, client) = client.await?;
         all.answers.extend(report.answers);

@@ -100,7 +100,8 @@ struct Changer {
 
 impl Act for Changer {
     async fn act(&mut self) -> Result<(), Status> {
-        let (key, value) = (self.key.clone(), self.link.target().value(self.changes));
+        let key = self.key.clone();
+        let value = self.link.target().value(self.changes);
         let unchanged = pb::Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),

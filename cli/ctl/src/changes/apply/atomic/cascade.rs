@@ -66,7 +66,8 @@ pub fn claim_ordinal(set: &Value, claim: &Object) -> Option<i64> {
 
 /// Whether `object` depends on `owner`, or would as soon as a controller adopts it.
 pub fn is_dependent(object: &Object, owner: &Object) -> bool {
-    let (kind, spec) = (owner.resource.kind.as_str(), &owner.value["spec"]);
+    let kind = owner.resource.kind.as_str();
+    let spec = &owner.value["spec"];
     let is_selected = |selector: &Value| {
         controller(object).is_none() && LabelSelector::from_value(selector).matches(&object.value["metadata"]["labels"])
     };
@@ -118,7 +119,8 @@ pub fn refers_to(value: &Value, object: &Object) -> bool {
 impl Cascade<'_> {
     /// Plans the deletion of `object`, or returns the reason to keep it.
     pub fn plan(&self, object: &Object) -> Result<Deletion, String> {
-        let (inventory, kind) = (self.inventory, object.resource.kind.as_str());
+        let inventory = self.inventory;
+        let kind = object.resource.kind.as_str();
         let needs_all = is_custom(&object.value) || matches!(kind, "Namespace" | "CustomResourceDefinition");
         inventory.require(|other| needs_all || dependent_kinds(kind).contains(&other))?;
         match kind {
@@ -131,7 +133,9 @@ impl Cascade<'_> {
             CLAIM => self.check_claim(object, object)?,
             _ => {}
         }
-        let (mut generated, mut foreign, mut pending) = (Vec::<Object>::new(), None, vec![object]);
+        let mut generated = Vec::<Object>::new();
+        let mut foreign = None;
+        let mut pending = vec![object];
         while let Some(owner) = pending.pop() {
             for dependent in
                 inventory.objects.iter().filter(|other| is_dependent(other, owner) && !self.undone.contains(other.uid()))
@@ -207,14 +211,16 @@ impl Cascade<'_> {
         if let Some(pod) = self.inventory.of_kind("Pod").filter(mounts).find(|pod| !self.is_own_pod(pod, root)) {
             return Err(format!("{} uses it", pod.reference()));
         }
-        let (bound, provisioned) = (text(&claim.value, "/spec/volumeName"), format!("pvc-{}", claim.uid()));
+        let bound = text(&claim.value, "/spec/volumeName");
+        let provisioned = format!("pvc-{}", claim.uid());
         let Some(volumes) = &self.inventory.volumes else {
             return if bound == provisioned { Ok(()) } else { Err("cannot list the volumes that it may be bound to".to_owned()) };
         };
         // Also consider volumes that could still be bound. The binder reserves a volume before it updates the claim, so a
         // precondition on the claim cannot rule out a concurrent binding.
         let is_at_stake = |volume: &&Object| {
-            let (reserved, class) = (&volume.value["spec"]["claimRef"], "/spec/storageClassName");
+            let reserved = &volume.value["spec"]["claimRef"];
+            let class = "/spec/storageClassName";
             let is_reserved = reserved["name"] == claim.name()
                 && reserved["namespace"] == claim.namespace()
                 && [claim.uid(), ""].contains(&text(reserved, "/uid"));

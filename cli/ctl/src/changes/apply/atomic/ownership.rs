@@ -89,7 +89,8 @@ pub fn is_shared_since(earlier: &Value, live: &Value, manager: &str) -> bool {
 pub fn rebase(base: &Value, from: &Value, to: &Value) -> Vec<Value> {
     let added = entries(to).iter().filter(|entry| !entries(base).iter().any(|known| is_same_manager(entry, known)));
     let rebase = |entry: &Value| {
-        let (from, to) = (owned(from, entry), owned(to, entry));
+        let from = owned(from, entry);
+        let to = owned(to, entry);
         let fields = owned(base, entry).difference(&from.clone().difference(&to)).union(&to.difference(&from));
         let mut entry = entry.clone();
         entry["fieldsV1"] = Some(fields).filter(|fields| !fields.is_empty())?.encode();

@@ -187,7 +187,8 @@ impl<'a> Undo<'a> {
             self.used_claims.extend(inventory.of_kind(CLAIM).filter(is_used).map(|claim| claim.uid().to_owned()));
             self.inventories.insert(scope.clone(), inventory);
         }
-        let (inventory, baseline) = (&self.inventories[&scope], &self.journal.baseline);
+        let inventory = &self.inventories[&scope];
+        let baseline = &self.journal.baseline;
         Ok(Cascade { inventory, baseline, undone: &self.undone, new_volumes: &self.new_volumes })
     }
 
@@ -237,7 +238,9 @@ impl<'a> Undo<'a> {
     /// Restores `managedFields`. The reverting patch took ownership of fields from their original managers, which would cause
     /// conflicts in those managers' next server-side apply.
     async fn restore_ownership(&self, entries: Vec<Value>, restored: &Object) -> Result<()> {
-        let (base, mut live, mut attempts) = (json!({"metadata": {"managedFields": entries}}), restored.clone(), 0);
+        let base = json!({"metadata": {"managedFields": entries}});
+        let mut live = restored.clone();
+        let mut attempts = 0;
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let mut entries = ownership::rebase(&base, &restored.value, &live.value);

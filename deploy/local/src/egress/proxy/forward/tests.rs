@@ -22,7 +22,8 @@ async fn request(variables: &[(&str, &str)], line: &str) -> DuplexStream {
     let forwarder = Arc::new(Forwarder { environment: environment(variables).unwrap(), networks });
     let permit = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
     let service = service_fn(move |request| {
-        let (forwarder, permit) = (Arc::clone(&forwarder), Arc::clone(&permit));
+        let forwarder = Arc::clone(&forwarder);
+        let permit = Arc::clone(&permit);
         async move { Ok::<_, Infallible>(forwarder.respond(request, permit).await) }
     });
     let (mut client, proxy) = tokio::io::duplex(4096);
@@ -51,7 +52,8 @@ async fn server(socks: bool, response: &'static str) -> (SocketAddr, JoinHandle<
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let serve = async move {
-        let (mut stream, mut received) = (listener.accept().await.unwrap().0, Vec::new());
+        let mut stream = listener.accept().await.unwrap().0;
+        let mut received = Vec::new();
         let handshake: [(usize, &[u8]); 2] = [(3, &[5, 0]), (7 + "a.test".len(), &[5, 0, 0, 1, 0, 0, 0, 0, 0, 0])];
         for (length, reply) in handshake.into_iter().filter(|_| socks) {
             received.resize(length, 0);
